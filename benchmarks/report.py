@@ -9,6 +9,7 @@ import platform
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -18,6 +19,8 @@ import cqsa_arrays as cqsa
 
 ROOT = Path(__file__).resolve().parent.parent
 PATH_OPTIONS = ("--json", "--results", "--directory", "--keep")
+PEAK_POLL_S = 0.01
+KILL_POLL_S = 0.1
 
 
 def machine() -> dict[str, object]:
@@ -88,6 +91,25 @@ def store(path: str, result: dict[str, object]) -> None:
     target.write_text(json.dumps(origin | result, indent=1) + "\n")
 
 
-def peak_mib() -> int:
-    """Return the most resident memory that this process has had."""
-    return int(Path("/proc/self/status").read_text(encoding="utf-8").partition("VmHWM:")[2].split()[0]) >> 10
+def peak_mib(process_id: int | None = None) -> int:
+    """Return the most resident memory that a process has had, by default this one; 0 once it has ended."""
+    status = Path(f"/proc/{process_id or 'self'}/status").read_text(encoding="utf-8")
+    words = status.partition("VmHWM:")[2].split()
+    return int(words[0]) >> 10 if words else 0
+
+
+def wait_for_peak_mib(process: subprocess.Popen, kill_when: Callable[[], bool] | None = None) -> int:
+    """Wait for ``process`` to end, and return its ``peak_mib``. Kill it as soon as ``kill_when`` returns True.
+
+    The peak is read while the process runs, because its ``ru_maxrss`` would begin at the peak of its parent.
+    """
+    highest_mib = 0
+    next_question_s = 0.0
+    while process.poll() is None:
+        highest_mib = max(highest_mib, peak_mib(process.pid))
+        if kill_when is not None and time.monotonic() >= next_question_s:
+            if kill_when():
+                process.kill()
+            next_question_s = time.monotonic() + KILL_POLL_S
+        time.sleep(PEAK_POLL_S)
+    return highest_mib

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import cqsa_arrays as cqsa
-from benchmarks.report import ROOT, machine, store, table
+from benchmarks.report import ROOT, machine, store, table, wait_for_peak_mib
 from cqsa_arrays.durable import status
 from cqsa_arrays.storage import InputSpec, make_inputs
 
@@ -41,16 +41,12 @@ def run(command: str, kill_when: Callable[[], bool] | None = None, *, may_stop: 
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
     words, began = [sys.executable, "-m", "cqsa_arrays", *command.split()], time.perf_counter()
     with subprocess.Popen(words, env=environment, stdout=sys.stderr) as process:
-        while not (ended := os.wait4(process.pid, os.WNOHANG if kill_when else 0))[0]:
-            if kill_when():
-                os.kill(process.pid, signal.SIGKILL)
-            time.sleep(0.2)
-        process.returncode = os.waitstatus_to_exitcode(ended[1])
+        peak_mib = wait_for_peak_mib(process, kill_when)
     has_stopped = may_stop and process.returncode == STOPPED_EXIT_CODE
     if not has_stopped and process.returncode != (-signal.SIGKILL if kill_when else 0):
         sys.exit(f"cqsa {command}: exit code {process.returncode}" + ", before the kill" * bool(kill_when))
     step = f"`cqsa {shlex.join(command.split())}`" + ", until SIGKILL" * bool(kill_when)
-    return {"step": step, "s": round(time.perf_counter() - began, 2), "peak MiB": ended[2].ru_maxrss >> 10}
+    return {"step": step, "s": round(time.perf_counter() - began, 2), "peak MiB": peak_mib}
 
 
 def drop_from_cache(path: str) -> None:

@@ -29,7 +29,7 @@ import h5py
 import numpy as np
 
 import cqsa_arrays as cqsa
-from benchmarks.report import machine, store, table
+from benchmarks.report import machine, store, table, wait_for_peak_mib
 from cqsa_arrays.demo.peak import PeakMemory
 
 COMMAND = [sys.executable, "-m", "cqsa_arrays"]
@@ -52,16 +52,12 @@ def run(*words: str, kill_if: Callable[[], bool] | None = None) -> tuple[float, 
     """Return the seconds, the peak in MiB and the output of a command."""
     began = time.perf_counter()
     with subprocess.Popen([*COMMAND, *words], stdout=subprocess.PIPE, text=True) as process:
-        while kill_if and not os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            if kill_if():
-                os.kill(process.pid, signal.SIGKILL)
-                break
-            time.sleep((time.perf_counter() - began) / 100 + 0.02)
+        peak_mib = wait_for_peak_mib(process, kill_if)  # the few lines of its output fit the pipe
         output = process.stdout.read()
-        _, status, usage = os.wait4(process.pid, 0)
-    if (code := os.waitstatus_to_exitcode(status)) != (-signal.SIGKILL if kill_if else 0):
+    code = process.returncode
+    if code != (-signal.SIGKILL if kill_if else 0):
         sys.exit(f"cqsa {words[0]} has ended with code {code}{' before the kill' * bool(kill_if)}\n{output}")
-    return time.perf_counter() - began, usage.ru_maxrss >> 10, output
+    return time.perf_counter() - began, peak_mib, output
 
 
 def job(path: str, out: str, memory: str) -> Iterator[dict[str, object]]:
