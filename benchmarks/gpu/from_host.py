@@ -5,8 +5,8 @@
 Call N of a seed is always the same. Its inputs are NumPy arrays or HDF5 datasets of about 512 MiB at most, and its
 results go to the same kind of place. It runs with the devices "cuda", "cpu" (all cores) and "auto". The baseline,
 "whole", is what a user would write if everything fitted: read all, copy it with ``cupy.asarray``, make the same call on
-the GPU, and fetch and write the results. Each time is the better of two runs, unless the first takes over a second.
-CUDA has started before any time is taken, and small calls in many processes have compiled the kernels.
+the GPU, and fetch and write the results. Each way first runs once untimed, because the size of a call decides which
+kernels it compiles. Its time is then the better of two runs, unless the first of them takes over a second.
 
 "paged" is the baseline's time over that of "cuda", and "choice" is the better device's time over that of "auto". Both
 should be 1 or more. A call falls short if it is refused, if the devices disagree, if "paged" is below 0.5 and loses
@@ -125,7 +125,8 @@ def compute_whole(call: Call, large: np.ndarray, few: np.ndarray) -> list[np.nda
 
 
 def timed(function: Callable[[], Any]) -> tuple[float, Any]:
-    """Return the better time of two runs, or that of one long run, and the result."""
+    """Return the better time of two runs, or that of one long run, and the result. An untimed run comes first."""
+    function()
     seconds: list[float] = []
     while len(seconds) < 2 and sum(seconds) < 1:
         began = time.perf_counter()
@@ -213,9 +214,7 @@ def main() -> int:
     numbers = arguments.only or range(arguments.calls)
     input_bytes = TRIAL_BYTES if arguments.trial else INPUT_BYTES
     small_calls = [draw_call(arguments.seed, number, min(input_bytes, COMPILING_BYTES)) for number in numbers]
-    compile_kernels(partial(run_untimed, directory=arguments.directory), small_calls)
-    # This process has to start CUDA too. That takes over a second, so the first call would not get a second run.
-    run_untimed(small_calls[0], directory=arguments.directory)
+    compile_kernels(partial(run_untimed, directory=arguments.directory), small_calls)  # most of them, side by side
 
     origin = {"machine": machine(), "gpu": describe_gpu(0).model, "seed": arguments.seed}
     origin["file_system"] = host.file_system(arguments.directory)
