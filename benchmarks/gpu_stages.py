@@ -153,6 +153,7 @@ STAGES = {
 # These run only if they are named.
 FURTHER_STAGES = {
     "few_queries": [job_step("few_queries", trial_tokens=4096)],  # "billion" includes it
+    "disk": [job_step("disk", trial_tokens=4096)],  # --directory must be on a disk
     "fast_paths": [Step("fast_paths", "-m benchmarks.gpu.fast_paths --results {out}", trial=None)],
     "streaming": [
         Step("gpu", "-m benchmarks.gpu.attention --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),

@@ -1,6 +1,6 @@
 """Finish and verify the main jobs on a GPU, by the commands that a user types.
 
-    python -m benchmarks.gpu.jobs --directory DIR [--only few_queries billion voxels dense] [--results DIR]
+    python -m benchmarks.gpu.jobs --directory DIR [--only few_queries billion voxels dense disk] [--results DIR]
 
 dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It is killed after a commit and
 resumed, then runs unbroken, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
@@ -12,9 +12,11 @@ verified, and a slab of the result is compared with that of the CPU. Then it run
 for 30 s, which gives an estimate of their time for the whole job.
 few_queries: 16 queries against the 2^30 keys of "billion", on the GPU and on all cores. If both jobs run, they share
 one input file.
+disk: the unbroken job of "billion" and its baseline, each with the input evicted from the page cache. DIR must be on a
+disk.
 
-DIR needs 37 GiB. Inputs are in the page cache if RAM allows it. The result names the file system of DIR, which may be
-in RAM, such as /dev/shm.
+DIR needs 37 GiB. Other inputs are in the page cache if RAM allows it. The result names the file system of DIR, which
+may be in RAM, such as /dev/shm.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ import h5py
 import numpy as np
 
 import cqsa_arrays as cqsa
-from benchmarks.cpu.billion import has_committed, run
+from benchmarks.cpu.billion import drop_from_cache, has_committed, run
 from benchmarks.cpu.billion_voxels import DENOISING, PATCH, RADIUS, write_scan
 from benchmarks.gpu.random_tokens import HEAD_DIM, write_tokens
 from benchmarks.report import ROOT, machine, store, table
@@ -44,6 +46,7 @@ from cqsa_arrays.system.platforms import host
 
 GPU = "--device cuda:0 --memory 1GiB"
 CPU = "--device cpu --memory 1GiB"
+WINDOW = "--window 127,0"
 TOKEN_FORMAT = f"--head-dim {HEAD_DIM} --dtype float16 --layout nd --shared"
 # Each job runs in a folder of its own. This file lies beside these folders, so that a later job finds it.
 TOKENS_FILE = "../x.h5"
@@ -124,21 +127,32 @@ def provide_tokens(tokens: int) -> Iterator[dict[str, object]]:
 
 def billion(tokens: int) -> Iterator[dict[str, object]]:
     is_trial = tokens < MIN_TIMED_TOKENS
-    window = "--window 127,0"
-    compile_kernels(f"{window} {GPU}", tokens)
+    compile_kernels(f"{WINDOW} {GPU}", tokens)
     yield from provide_tokens(tokens)
     commits = "--chunks 7 --checkpoint 0s" if is_trial else "--checkpoint 1s"
     has_begun = partial(has_committed, "killed.h5", share=0.01)
-    yield run(f"attend {TOKENS_FILE} -o killed.h5 {window} {GPU} {commits}", has_begun)
+    yield run(f"attend {TOKENS_FILE} -o killed.h5 {WINDOW} {GPU} {commits}", has_begun)
     yield run("resume killed.h5")
     yield run("verify killed.h5")
     output_bytes = os.path.getsize("killed.h5")
     os.remove("killed.h5")
     yield read_and_write(TOKENS_FILE, output_bytes)
-    yield run(f"attend {TOKENS_FILE} -o out.h5 {window} {GPU}")
+    yield run(f"attend {TOKENS_FILE} -o out.h5 {WINDOW} {GPU}")
     os.remove("out.h5")
-    compile_kernels(f"{window} {CPU}", tokens)
-    yield run(f"attend {TOKENS_FILE} -o out.h5 {window} {CPU}")
+    compile_kernels(f"{WINDOW} {CPU}", tokens)
+    yield run(f"attend {TOKENS_FILE} -o out.h5 {WINDOW} {CPU}")
+
+
+def disk(tokens: int) -> Iterator[dict[str, object]]:
+    compile_kernels(f"{WINDOW} {GPU}", tokens)
+    yield from provide_tokens(tokens)
+    drop_from_cache(TOKENS_FILE)
+    yield run(f"attend {TOKENS_FILE} -o out.h5 {WINDOW} {GPU}")
+    yield run("verify out.h5")
+    output_bytes = os.path.getsize("out.h5")
+    os.remove("out.h5")
+    drop_from_cache(TOKENS_FILE)
+    yield read_and_write(TOKENS_FILE, output_bytes)
 
 
 def compare_slab(length: int) -> dict[str, object]:
@@ -201,6 +215,7 @@ def main() -> None:
         "billion": (billion, 1 << 30),
         "voxels": (voxels, 1 << 30),
         "dense": (dense, 1 << 24),
+        "disk": (disk, 1 << 30),
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=jobs, default=list(jobs))
