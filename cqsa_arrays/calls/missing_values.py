@@ -26,6 +26,7 @@ from ..storage.grids.naming import cell_text, grid_dimensions
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.grids.source import patches_in
 from ..storage.inputs import MASKS
+from ..storage.key_vectors import along_keys, has_key_pieces
 from ..storage.libraries.sliced import SlicedInput, SlicedSource
 from ..storage.reading.chunk_grid import ChunkGrid
 from ..storage.stored_array import JOINED
@@ -217,7 +218,9 @@ def _arrays_in(filled: FilledInput) -> Iterable[tuple[str, Any]]:
 
 
 def _blocks(source: TokenSource) -> Iterator[tuple[Range, np.ndarray]]:
-    """Yield all elements in small blocks, each with its tokens."""
+    """Yield all elements in small blocks, each with its tokens. Those of a long key vector are its keys."""
+    if has_key_pieces(source):
+        source = along_keys(source)
     batch, heads, tokens, dim = source.shape
     grid = ChunkGrid(source.shape, source.cell, np.dtype(np.float64).itemsize, token_major=source.token_major)
     for box in grid.joined().boxes(Range(0, batch), Range(0, heads), Range(0, tokens)):

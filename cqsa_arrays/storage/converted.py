@@ -25,6 +25,8 @@ logger = logging.getLogger("cqsa_arrays")
 DECODING_FLAGS = 3
 # Boxes are sized for elements of float64.
 BOX_ITEMSIZE = 8
+# Rounding an element takes a float64 and a flag.
+ROUNDING_ITEMSIZE = 9
 
 
 class ConvertedSource(WrappedSource, TokenSource):
@@ -68,7 +70,7 @@ class ConvertedSource(WrappedSource, TokenSource):
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """That of the original. Rounding also needs a box of float64, and a flag for each of its elements."""
         is_exact = np.can_cast(self.original.dtype, compute_dtype, "safe")
-        rounding_bytes = 0 if is_exact else self._grid.box_bytes * 9 // 8
+        rounding_bytes = 0 if is_exact else self._grid.box_bytes * ROUNDING_ITEMSIZE // BOX_ITEMSIZE
         return self.original.staging_bytes(compute_dtype) + rounding_bytes
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
@@ -189,10 +191,26 @@ class DecodedSource(ConvertedSource):
         encoding = self.encoding.as_floats() if self.has_fill_values else self.encoding
         return encoding.decoded(self.original.read_columns(batch, heads, tokens, columns), self._label)
 
+    def column_staging_bytes(self, columns: int) -> int:
+        decoding_bytes = columns * (self.original.dtype.itemsize + DECODING_FLAGS)
+        return self.original.column_staging_bytes(columns) + decoding_bytes
+
 
 def decoded(source: TokenSource, encoding: Encoding | None, label: str) -> TokenSource:
     """Return ``source`` with its ``encoding`` applied."""
     return source if encoding is None else DecodedSource(source, encoding, label)
+
+
+def copy_converted(out: np.ndarray, elements: np.ndarray) -> None:
+    """Copy ``elements`` to ``out``, as a ``ConvertedSource`` of that type reads them."""
+    if np.can_cast(elements.dtype, out.dtype, "safe"):
+        copy_elements(out, elements)
+    elif out.dtype == np.bool_:
+        out[...] = as_booleans(elements)
+    else:
+        with np.errstate(invalid="ignore"):  # signaling NaN
+            wide = elements.astype(np.float64)
+        copy_elements(out, _narrow(wide, out.dtype))
 
 
 def _narrow(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:

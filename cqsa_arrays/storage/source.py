@@ -165,6 +165,10 @@ class TokenSource(Source):
         """
         raise TypeError(f"{self.description} reads only whole vectors: use read() instead of read_columns()")
 
+    def column_staging_bytes(self, columns: int) -> int:
+        """Maximum bytes that ``read_columns`` uses besides its result, for so many ``columns`` of one vector."""
+        return 0
+
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         """Return this block as a view of the array, in ``dtype``. Works only if ``in_place``."""
         raise TypeError(f"{self.description} cannot be used in place: use read() instead of view()")

@@ -71,6 +71,7 @@ class PatchSource(TokenSource):
         self._missing = MissingCells(geometry)
         self.shape = (1, 1, 1, count) if layout == KEYS else (1, 1, count, geometry.row_length)
         self.cell = 1, 1, 1, self.shape[3]
+        self.column_unit = 1 if layout == KEYS else None
         self.token_major = False
         self.description = f"{geometry}, from {cells.description}"
         if dtype != cells.dtype:
@@ -164,16 +165,27 @@ class PatchSource(TokenSource):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, "patches")
-        rows = out[0, 0]
-        if self.geometry.is_presence:
-            missing = self.missing_cells()  # kept, because each lane of a job reads its mask again
-            for cells in Range(0, missing.cell_count).split(UNPACKED_CELLS):
-                rows[0, cells.slice] = ~missing.within(cells)
-            return
         if self.layout == KEYS:
-            tokens = Range(0, self.shape[3])
-            rows = rows.T
-        self.read_rows(tokens, rows)
+            self._read_keys(Range(0, self.shape[3]), out[0, 0, 0])
+        else:
+            self.read_rows(tokens, out[0, 0])
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        elements = np.empty((1, 1, 1, len(columns)), self.dtype)
+        self._read_keys(columns, elements[0, 0, 0])
+        return elements
+
+    def column_staging_bytes(self, columns: int) -> int:
+        return self.staging_bytes(self.dtype)
+
+    def _read_keys(self, cells: Range, out: np.ndarray) -> None:
+        """Write the element that a mask or bias has for each of the ``cells`` to the vector ``out``."""
+        if not self.geometry.is_presence:
+            self.read_rows(cells, out[:, None])
+            return
+        missing = self.missing_cells()  # kept, because each lane of a job reads its mask again
+        for some in cells.split(UNPACKED_CELLS):
+            out[some.within(cells)] = ~missing.within(some)
 
     def read_rows(self, cells: Range, out: np.ndarray) -> None:
         """Write the patch of each of the ``cells`` to a row of ``out``."""
@@ -283,7 +295,7 @@ class PatchSource(TokenSource):
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         geometry = self.geometry
-        if self.layout == KEYS:  # the array is read only once
+        if self.layout == KEYS:  # a small share of what is read
             return
         for _, box in boxes_of(tokens, geometry.grid, len(tokens)):
             stored = [Range(0, length) for length in geometry.array_shape]

@@ -246,13 +246,16 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         self.bytes_read += out.size * self.dtype.itemsize
 
     def _decode(self, box: Box) -> np.ndarray:
+        threads = 1  # the cache has its own threads for tall chunks
+        if self._threads > 1 and not self.is_tall:
+            spare_bytes = self.staging_bytes(self.dtype) - math.prod(map(len, box)) * self.dtype.itemsize
+            threads = max(1, min(self._threads, spare_bytes // self._thread_bytes))
+        return self._decode_on(threads, box)
+
+    def _decode_on(self, threads: int, box: Box) -> np.ndarray:
         layout = self._stored.layout
         wanted = layout.order(box)
         elements = np.empty(tuple(map(len, wanted)), self.dtype)
-        threads = 1  # the cache has its own threads for tall chunks
-        if self._threads > 1 and not self.is_tall:
-            spare_bytes = self.staging_bytes(self.dtype) - elements.nbytes
-            threads = max(1, min(self._threads, spare_bytes // self._thread_bytes))
         if self._inflate(wanted, elements, threads):
             return layout.logical(elements)
         return self._read_box(box, elements.reshape(-1))
@@ -266,10 +269,12 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         return bool(self._stored.filters)
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
-        box = batch, heads, tokens, columns
-        block = self._read_box(box, np.empty(len(batch) * len(heads) * len(tokens) * len(columns), self.dtype))
+        block = self._decode_on(1, (batch, heads, tokens, columns))
         self.bytes_read += block.nbytes
         return block
+
+    def column_staging_bytes(self, columns: int) -> int:
+        return max(self._chunk_copies_bytes(), 0 if self._inflater is None else self._thread_bytes)
 
     def _read_box(self, box: Box, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""

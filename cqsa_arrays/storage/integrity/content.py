@@ -19,6 +19,7 @@ from ...scoring.ranges import Range
 from ...system.maps import allocate
 from ..boxes.records import RecordedAxes, hashed_dtype, head_digests, read_samples, recorded_layout, recorded_source
 from ..boxes.source import BoxSource
+from ..key_vectors import KeyVectors, has_key_pieces
 from ..layout import Layout, Shape4
 from ..reading.chunk_grid import ChunkGrid
 from ..reading.chunked_tokens import ChunkedTokens
@@ -169,12 +170,21 @@ def _hash_of_blocks(
         axes = _recorded_axes(source, layout)
         boxes = (axes.box_of(block.batch, block.head, block.tokens) for block in blocks)
         elements = (sample.astype(hashed_dtype(source), copy=False) for sample in read_samples(source, boxes, check))
-        samples: Iterator[bytes] = (axes.logical(sample).tobytes() for sample in elements)
+        samples: Iterator[bytes | memoryview] = (axes.logical(sample).tobytes() for sample in elements)
+    elif has_key_pieces(source):  # a block is the whole vector of its head
+        samples = (piece for block in blocks for piece in _bytes_of_vector(source, block.batch, block.head, check))
     else:
         samples = _bytes_of_blocks(source, blocks, check)
     for sample in samples:
         digest.update(sample)
     return digest.hexdigest()
+
+
+def _bytes_of_vector(source: TokenSource, batch: int, head: int, check: Check) -> Iterator[memoryview]:
+    """Yield the bytes of one head of a source that ``has_key_pieces``, a piece at a time."""
+    for piece in KeyVectors(source).pieces(batch, head):
+        check()
+        yield np.ascontiguousarray(piece, source.dtype).view(np.uint8).data
 
 
 def _bytes_of_blocks(source: TokenSource, blocks: list[HeadBlock], check: Check) -> Iterator[bytes]:
@@ -223,12 +233,23 @@ def full_hash(source: Source, check: Check = never_stop, layout: Layout | None =
     stored = _stored(source)
     if isinstance(stored, BoxSource):
         digests: Iterable[bytes] = head_digests(stored, _recorded_axes(stored, layout), check)
+    elif has_key_pieces(stored):
+        digests = _digests_of_vectors(stored, check)
     else:
         digests = _digests_of_tokens(stored, check)
     whole = sha256()
     for digest in digests:
         whole.update(digest)
     return whole.hexdigest()
+
+
+def _digests_of_vectors(source: TokenSource, check: Check) -> Iterator[bytes]:
+    """Like ``_digests_of_tokens``, for a source that ``has_key_pieces``."""
+    for batch, head in np.ndindex(source.shape[:2]):
+        head_hash = sha256()
+        for piece in _bytes_of_vector(source, batch, head, check):
+            head_hash.update(piece)
+        yield head_hash.digest()
 
 
 def _digests_of_tokens(source: TokenSource, check: Check) -> Iterator[bytes]:

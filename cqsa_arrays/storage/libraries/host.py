@@ -14,7 +14,7 @@ from ...system.arithmetic import round_up
 from ...system.caches import lazy_attribute
 from ...system.disks import absolute_path
 from ...system.maps import advise
-from ..dtypes import block_rows, check_widening, copy_elements
+from ..dtypes import SLICE_BYTES, block_rows, check_widening, copy_elements
 from ..layout import Layout
 from ..reading.strides import compact_slices
 from ..source import COPIED, USED_IN_PLACE, MemorySource, PlainRuns, Source, TokenSource
@@ -157,6 +157,9 @@ class MemmapSource(MappedInput, TokenSource):
         block = np.empty(view.shape, view.dtype)
         self._copy(view, block)
         return block
+
+    def column_staging_bytes(self, columns: int) -> int:
+        return SLICE_BYTES + 2 * WINDOW_BYTES
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self._prefetch(self.array[batch.slice, heads.slice, tokens.slice])

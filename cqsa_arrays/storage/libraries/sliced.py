@@ -23,6 +23,7 @@ from ...system.library_internals import dask_prototype
 from ...system.platforms import host
 from ...system.wording import type_phrase
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
+from ..key_vectors import piece_keys
 from ..layout import Layout
 from ..metadata.conventions import (
     attributes_of,
@@ -583,13 +584,19 @@ class SlicedSource(SlicedInput, ChunkedTokens):
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
         return self._read_box(batch, heads, tokens, columns)
 
+    def column_staging_bytes(self, columns: int) -> int:
+        chunk_elements = 0 if self.chunks is None else math.prod(self._grid.cell)
+        return (columns + CHUNK_COPIES * chunk_elements) * self.dtype.itemsize
+
     def find_masked_token(self) -> int | None:
         """Return a token with a masked element, in the array's own order; None if there is none."""
+        pieces = Range(0, self.shape[3]).split(piece_keys(self))
         for batch, heads, tokens in self._joined_grid().boxes(*(Range(0, length) for length in self.shape[:3])):
-            slices = self._slices(batch, heads, tokens)
-            with read_errors(self._label, slices):
-                block = self._library_slice(slices)
-            if np.ma.is_masked(block):
-                is_masked = self.layout.logical(np.ma.getmaskarray(block)).any(axis=(0, 1, 3))
-                return tokens.start + int(is_masked.argmax())
+            for columns in pieces:
+                slices = self._slices(batch, heads, tokens, columns)
+                with read_errors(self._label, slices):
+                    block = self._library_slice(slices)
+                if np.ma.is_masked(block):
+                    is_masked = self.layout.logical(np.ma.getmaskarray(block)).any(axis=(0, 1, 3))
+                    return tokens.start + int(is_masked.argmax())
         return None

@@ -418,6 +418,9 @@ class PlacedSource(PartsInput, TokenSource):
             block[within(box, wanted)] = self._gather(cast("Box", box))
         return block
 
+    def column_staging_bytes(self, columns: int) -> int:
+        return columns * self._gathering_itemsize() + CHUNK_COPIES * self._chunk_bytes + LIBRARY_BYTES
+
     def close(self) -> None:
         if self.chunk_cache is not None:
             self.chunk_cache.close()

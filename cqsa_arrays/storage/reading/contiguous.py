@@ -143,6 +143,9 @@ class ContiguousSource(ContiguousInput, TokenSource):
         self._elements.read(box, block, self._read_into)
         return self.layout.logical(block)
 
+    def column_staging_bytes(self, columns: int) -> int:
+        return self._elements.max_span_bytes(columns) + self.mapping().window_bytes
+
     def plain_runs(self, batch: Range, heads: Range, tokens: Range) -> PlainRuns | None:
         """See ``PlainRuns``."""
         first_run = next(self._rows.runs(batch, heads, tokens))

@@ -1,0 +1,121 @@
+"""Long masks and biases of the keys are read in pieces, with the values and hashes of the whole."""
+
+from contextlib import closing
+from hashlib import sha256
+
+import dask.array
+import h5py
+import numpy as np
+import pytest
+from support.cases.input_formats import INPUTS
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls.arguments import named_array
+from cqsa_arrays.calls.missing_values import is_finite
+from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.storage import as_source, converted, key_vectors
+from cqsa_arrays.storage.integrity.content import full_hash, sampled_hash, spread_hash
+from cqsa_arrays.storage.key_vectors import along_keys, has_key_pieces
+
+KEYS = 20_000  # a sample has whole vectors only from 2^14 elements on
+
+
+def in_virtual_dataset(array):
+    layout = h5py.VirtualLayout(array.shape, array.dtype)
+    for number, keys in enumerate(Range(0, KEYS).split(7000)):
+        with h5py.File(f"part{number}.h5", "w") as file:
+            layout[..., keys.slice] = h5py.VirtualSource(file.create_dataset("x", data=array[..., keys.slice]))
+    with h5py.File("virtual.h5", "w") as file:
+        file.create_virtual_dataset("x", layout)
+    return "virtual.h5:/x"
+
+
+def in_compressed_archive(array):
+    np.savez_compressed("archive.npz", x=array)
+    return "archive.npz:x"
+
+
+FORMATS = {name: save for name, (save, _) in INPUTS.items()} | {
+    "dask": lambda array: dask.array.from_array(array, 3000) + 0,
+    "virtual": in_virtual_dataset,
+    "npz": in_compressed_archive,
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def opened(given, argument="bias"):
+    return closing(as_source(named_array(given, argument, None, cqsa.Options()), argument))
+
+
+def read_keys(source, keys):
+    batch, heads, _, _ = source.shape
+    block = np.empty((batch, heads, len(keys), 1), source.dtype)
+    source.read(Range(0, batch), Range(0, heads), keys, block)
+    return block.swapaxes(2, 3)
+
+
+def digests(source):
+    return sampled_hash(source), spread_hash(source), full_hash(source)
+
+
+@pytest.mark.parametrize("shape", [(KEYS,), (2, 3, 1, KEYS)])
+@pytest.mark.parametrize("name", FORMATS)
+def test_pieces_have_the_values_and_hashes_of_the_whole(monkeypatch, name, shape):
+    rng = np.random.default_rng(0)
+    array = rng.standard_normal(shape)
+    logical = array.reshape((1, 1, 1, *shape)[-4:])
+    with opened(FORMATS[name](array)) as source:
+        assert not has_key_pieces(source)
+        of_whole = digests(source)
+        monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
+        monkeypatch.setattr(type(source.innermost), "read", None)
+        assert digests(source) == of_whole
+        of_heads = b"".join(sha256(head.tobytes()).digest() for head in logical.reshape(-1, KEYS))
+        assert full_hash(source) == sha256(of_heads).hexdigest()
+        rounded = along_keys(converted(source, np.dtype("f4"), "bias"))
+        for _ in range(5):
+            keys = Range(*sorted(rng.choice(KEYS + 1, 2, replace=False).tolist()))
+            np.testing.assert_array_equal(read_keys(rounded, keys), logical[..., keys.slice].astype("f4"))
+
+
+def test_a_sample_of_many_heads_keeps_its_hashes(monkeypatch):
+    array = np.random.default_rng(0).integers(0, 2, (3, 40, 1, KEYS), "u1")
+    with opened(array, "mask") as source:
+        of_whole = digests(source)
+        monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
+        assert digests(source) == of_whole
+        assert all(of_whole)
+
+
+def test_short_blocks_decode_each_chunk_once(monkeypatch):
+    monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("x", data=np.arange(KEYS, dtype="f4"), chunks=(3000,), compression="gzip")
+    with opened("x.h5:/x") as source:
+        vectors = along_keys(source)
+        for keys in Range(0, KEYS).split(700):
+            with_margin = Range(max(0, keys.start - 100), keys.stop)
+            assert read_keys(vectors, with_margin).ravel().tolist() == list(range(with_margin.start, keys.stop))
+        assert source.bytes_read == 4 * KEYS
+        assert vectors.held_bytes == source.held_bytes + 2 * 4 * 3000
+
+
+def test_pieces_are_decoded_and_clipped_like_the_whole(monkeypatch):
+    stored = np.arange(KEYS, dtype="i2")
+    with h5py.File("x.h5", "w") as file:
+        file["x"] = stored
+        file["x"].attrs.update({"scale_factor": 1e35, "_FillValue": np.int16(KEYS - 1)})
+    with opened("x.h5:/x") as source:
+        rounded = converted(source, np.dtype("f4"), "bias")
+        whole = np.empty(source.shape, "f4")
+        rounded.read(Range(0, 1), Range(0, 1), Range(0, 1), whole)
+        monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
+        monkeypatch.setattr(type(source.innermost), "read", None)
+        np.testing.assert_array_equal(read_keys(along_keys(rounded), Range(0, KEYS)), whole)
+        assert not is_finite(rounded)
+    assert whole[0, 0, 0, -2] == np.finfo("f4").max
+    assert np.isnan(whole[0, 0, 0, -1])
