@@ -20,7 +20,7 @@ from ..scoring.ranges import Range
 from ..storage import LazyArray, as_source
 from ..storage.grids.column import CellColumn
 from ..system.errors import ArgumentError
-from .masks import gives_differences, with_sorted_differences
+from .masks import gives_differences, is_column, with_sorted_differences
 from .request import Request, unfinished_call, unfinished_job
 
 _TILE_ROWS = 64
@@ -30,20 +30,22 @@ _BOOLEAN_PAIRS = 1 << 15
 
 
 def column_as_begun(array: Any, name: str, request: Request) -> Any:
-    """Return a column that was computed from patches as a plain array, if its job has recorded the input ``name`` so.
+    """Return a NumPy column with an element for each key, if its job has recorded the input ``name`` so.
 
-    A plain column is recorded with an element for each key, and a ``CellColumn`` with one for all keys. Before 0.8.0,
-    ufuncs on patches returned plain arrays.
+    Releases before 0.10.8 broadcast most columns to all keys.
     """
-    if not isinstance(array, CellColumn) or not request.options.durable or request.options.restart:
+    if not request.options.durable or request.options.restart:
+        return array
+    if type(array) not in (np.ndarray, CellColumn) or not is_column(array):
         return array
     out = request.state.call_out or os.fspath(request.out)
     record = unfinished_passes(out) or unfinished_job(request)
     if record is None:
         return array
     recorded = read_known_inputs(record.inputs, out, record.request).get(name)
-    is_broadcast = recorded is not None and recorded.shape[-1:] != (1,)
-    return np.asarray(array) if is_broadcast else array
+    if recorded is None or recorded.shape[:-1] != array.shape[:-1]:  # the comparison with the record reports it
+        return array
+    return np.broadcast_to(array, recorded.shape)
 
 
 def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs: Inputs) -> tuple[Mask, Inputs]:

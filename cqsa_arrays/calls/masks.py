@@ -193,13 +193,11 @@ def _uses_batch(node: Node) -> bool:
     return node == "batch"
 
 
-def open_pairs(
-    array: Any, argument: str, inputs: Inputs, *, transposed: bool = False, keeps_column: bool = False
-) -> TokenSource:
+def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = False) -> TokenSource:
     """Open an array with an element for each pair; ``argument`` is "mask" or "bias".
 
-    The last two axes of a ``transposed`` array are (keys, queries). A NumPy array with one element for each query is
-    broadcast to all keys, unless the call ``keeps_column``. Raises ArgumentError or StorageError.
+    The last two axes of a ``transposed`` array are (keys, queries). A NumPy array with one element for each head is
+    broadcast to all keys. Raises ArgumentError or StorageError.
     """
     refuse_causal_bias(array, argument, inputs.lengths["query"], inputs.lengths["key"])
     if argument == "bias" and type(array) is not np.ndarray:
@@ -210,7 +208,7 @@ def open_pairs(
         with closing(as_source(array, argument)) as source:
             layout = Layout(source.layout.name.translate(str.maketrans("nd", "dn")))
         array = MatchedArray(array, layout, {})
-    elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not (keeps_column and _is_column(array)):
+    elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not is_column(array):
         # One element serves all keys. Stored jobs record the shape with all keys, but errors name the user's.
         with closing(as_source(np.atleast_1d(array), argument)) as source:
             _check_broadcast(source, array, argument, inputs)
@@ -224,8 +222,9 @@ def open_pairs(
     return source
 
 
-def _is_column(array: np.ndarray) -> bool:
-    return array.ndim > 1 and array.shape[-2] > 1
+def is_column(array: np.ndarray) -> bool:
+    """Whether a mask or bias has one element for each query."""
+    return array.ndim > 1 and array.shape[-2] > 1 and array.shape[-1] == 1
 
 
 def _readable_gpu_array(array: Any, argument: str, *, transposed: bool) -> Any:

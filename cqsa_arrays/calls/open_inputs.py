@@ -256,18 +256,18 @@ def _open_pairs(
     options = request.options
     stored = request.attention
 
-    def open_array(array: Any, name: str, transposed: bool = False, keeps_column: bool = False) -> TokenSource:
-        source = masks.open_pairs(array, name, inputs, transposed=transposed, keeps_column=keeps_column)
+    def open_array(array: Any, name: str, transposed: bool = False) -> TokenSource:
+        source = masks.open_pairs(array, name, inputs, transposed=transposed)
         return masks.usable_pairs(_opened_for(request, source, stack), array, name, inputs)
 
-    def open_mask_array(name: str, part: GivenArray, keeps_column: bool) -> TokenSource:
+    def open_mask_array(name: str, part: GivenArray) -> TokenSource:
         refuse_column_from_patches(part.array, "mask")
         array = column_as_begun(part.array, name, request)
         array = pairs_as_begun(array, "mask", request)
         if part.is_transposed:  # do not match it by labels, which belong to the other axis
             return open_array(arguments.named_array(array, "mask", None, options), "mask", transposed=True)
         matched = arguments.matched_arguments(given | {"mask": array}, request.layout, options)
-        return open_array(matched["mask"], "mask", keeps_column=keeps_column)
+        return open_array(matched["mask"], "mask")
 
     mask = masks.checked_mask(request.mask)
     if callable(request.mask):  # later steps need not call the user's function again
@@ -293,10 +293,7 @@ def _open_pairs(
     if quirks.has_general_masks_beside_grids:
         for_diagonals = False
     if bias is not None or mask_parts:
-        sources = {
-            name: open_mask_array(name, part, keeps_column=for_diagonals)
-            for name, part in zip(MASKS, mask_parts, strict=False)
-        }
+        sources = {name: open_mask_array(name, part) for name, part in zip(MASKS, mask_parts, strict=False)}
         inputs = inputs.updated(bias=bias, **sources)
         check_patches(request, inputs)
     computes_differences = request.state.computes_differences

@@ -63,7 +63,7 @@ def _check_mask(checked: Pass, tokens: int) -> None:
 
 def _column_shape(checked: Pass, given: Any) -> tuple[int, ...]:
     """Return the shape of a ``given`` mask or bias. It may be () if that is no column."""
-    if type(given) is np.ndarray:  # its source is broadcast to all keys
+    if type(given) is np.ndarray:  # a job of an earlier release has broadcast its source to all keys
         return given.shape
     source = _source_of(checked, given)
     if source is None or source.shape[3] > 1:  # patches, and named dimensions, can put the first axis along the keys
