@@ -17,6 +17,7 @@ import numpy as np
 from ..engine import Inputs
 from ..planner import COVERS, MAX_LANES, READS, Budget, Machine, Operand, Problem, Rates, Result
 from ..planner.kernel import NUMBA, VECTOR
+from ..planner.operands import PieceMemory
 from ..planner.reduction import Reduction
 from ..planner.symmetry import q_is_k
 from ..scoring.attention import Attention
@@ -37,6 +38,8 @@ from ..storage.boxes.source import BoxSource
 from ..storage.converted import ConvertedSource, unrepeated
 from ..storage.dtypes import dtype_name
 from ..storage.grids.source import copyable_patches, patches_in
+from ..storage.inputs import PAIRS
+from ..storage.key_vectors import along_keys, has_key_pieces
 from ..storage.layout import LETTERS, PAIR_INPUTS, Layout
 from ..storage.libraries.host import MemmapSource
 from ..storage.libraries.tensors import refuse_unreadable
@@ -406,8 +409,24 @@ def build_problem(
             if content_key is not None:
                 operand = replace(operand, same_as=first_name_by_content.get(content_key, ""))
                 first_name_by_content.setdefault(content_key, name)
+            if name in PAIRS and "k" in inputs.named:  # the bias of a layer belongs to no keys
+                operand = replace(operand, pieces=piece_memory(source, compute, gpu))
         operands.append((name, operand))
     return Problem(reduction, tuple(operands), result, compute, attention, q_is_k=gpu is None and q_is_k(inputs))
+
+
+def piece_memory(source: TokenSource, compute: str, gpu: Gpu | None) -> PieceMemory | None:
+    """Return what paging a mask or bias with the keys takes; None if it cannot be paged, or is on a GPU."""
+    if not has_key_pieces(source) or source.device_index is not None:
+        return None
+    paged = along_keys(source)
+    staging_bytes = paged.staging_bytes(_read_dtype(source, compute, gpu))
+    return PieceMemory(staging_bytes, kept_bytes=paged.held_bytes - source.held_bytes)
+
+
+def _read_dtype(source: TokenSource, compute: str, gpu: Gpu | None) -> np.dtype:
+    """Return the type of an input's blocks. A CPU converts all but masks to the type of the arithmetic."""
+    return source.dtype if gpu is not None or source.dtype == np.bool_ else np.dtype(compute)
 
 
 def _upload_key(source: TokenSource) -> object:
@@ -445,13 +464,12 @@ def check_copied(source: TokenSource) -> None:
 def operand_of(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     """Describe one input to the planner. A GPU reads elements as stored, and uses arrays in its memory in place."""
     paged = source  # the source of the blocks
+    read_as = _read_dtype(source, compute, gpu)
     if gpu is not None:
-        read_as = source.dtype
         in_place = source.device_index is not None and source.device_index == gpu.index  # a model has no index
         if not in_place:
             check_copied(source)  # raises if it is on another GPU, and cannot be copied from there
-    else:  # a CPU converts all but masks to the type of the arithmetic
-        read_as = source.dtype if source.dtype == np.bool_ else np.dtype(compute)
+    else:
         paged = unrepeated(source)
         in_place = paged.in_place and source.dtype == read_as
     window_bytes, map_obstacle = source.mapping()  # for a file: the window of its memory map, or why it has none

@@ -10,7 +10,7 @@ from ..engine import Inputs
 from ..planner import Budget, Plan, Problem
 from ..system.devices import Gpu
 from ..system.errors import BudgetError, CqsaError
-from .arguments import operand_of
+from .arguments import operand_of, piece_memory
 from .plans import adopted_plan
 from .request import Pass, Request, unfinished_job
 
@@ -50,7 +50,10 @@ def with_reads(problem: Problem, inputs: Inputs, gpu: Gpu | None, *, has_room: b
         inputs[name].use_large_reads(has_room=has_room)
         new = operand_of(inputs[name], problem.compute_dtype, gpu)
         if (new.staging_bytes, new.description) != (operand.staging_bytes, operand.description):
-            changed[name] = replace(operand, staging_bytes=new.staging_bytes, description=new.description)
+            pieces = None if operand.pieces is None else piece_memory(inputs[name], problem.compute_dtype, gpu)
+            changed[name] = replace(
+                operand, staging_bytes=new.staging_bytes, description=new.description, pieces=pieces
+            )
     return problem.with_operands(**changed) if changed else problem
 
 

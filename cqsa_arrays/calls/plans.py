@@ -13,6 +13,7 @@ from ..kernels.cpu.processor import this_instruction_set
 from ..kernels.numba.processor import numba_target
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, durability, fit_threads, kernel_of, lanes_of
 from ..planner.kernel import GENERAL, NUMBA
+from ..planner.key_vectors import plan_whole_or_paged
 from ..planner.launches import with_short_launches, with_short_parts
 from ..planner.paging import choose_on
 from ..planner.protocols import Compiled
@@ -45,6 +46,14 @@ def plan_for(
     If the options leave the choice open, a result of ``cqsa tune`` replaces the planner's choice. A job that was
     ``begun`` already has its plan, so later tuning does not count for it.
     """
+    plan_of = partial(_plan_as_posed, budget=budget, options=options, gpu=gpu, lanes=lanes, begun=begun)
+    return plan_whole_or_paged(problem, budget, plan_of)
+
+
+def _plan_as_posed(
+    problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, lanes: int, begun: bool
+) -> Plan:
+    """Do the work of ``plan_for``, for a problem that says whether its key vectors are paged."""
     chunks = None if options.chunks is None else int(options.chunks)
     if gpu is not None:
         problem = with_short_launches(problem, gpu)  # a launch cannot be interrupted
@@ -118,6 +127,7 @@ def adopted_plan(
 
     That of another release ``may_exceed`` the budget a little.
     """
+    problem = replace(problem, pages_key_vectors=job.chosen.get("pages_key_vectors", False))
     if gpu is not None:
         problem = with_short_launches(problem, gpu)
     threads = arguments.machine(options, gpu).threads

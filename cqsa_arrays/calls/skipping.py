@@ -20,7 +20,7 @@ from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Scored
 from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
 from ..skipping.earlier_verdicts import pass_for
-from ..skipping.errors import NoSkipping
+from ..skipping.errors import NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pass_pairs, require_bounds
 from ..skipping.points import PointPass
 from ..skipping.reading import Side
@@ -28,6 +28,7 @@ from ..skipping.verdict import SORTED, Verdict
 from ..skipping.visibility import Visibility
 from ..skipping.window import WindowPass
 from ..storage.inputs import PAIRS
+from ..storage.key_vectors import has_key_pieces
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
@@ -252,10 +253,23 @@ def _run_first_pass(job: Job) -> Job:
         return _plan_with_verdict(job, first, first.run())
     except NoSkipping as reason:
         logger.debug("every pair is computed: %s", reason)
+        if isinstance(reason, NoRoomToSkip):
+            _warn_of_key_vectors(job, str(reason))
         return _with_all_pairs(job, str(reason))
     except BudgetError as error:
         logger.info("every pair is computed, because the budget is too small to skip: %s", error)
-        return _with_all_pairs(job, "the budget is too small for a plan beside the sorted points or their mask")
+        no_room = "the budget is too small for a plan beside the sorted points or their mask"
+        _warn_of_key_vectors(job, no_room)
+        return _with_all_pairs(job, no_room)
+
+
+def _warn_of_key_vectors(job: Job, reason: str) -> None:
+    """Warn if a job with a long mask or bias of the keys has no room to skip. Its plan fits, because it pages them."""
+    if any(has_key_pieces(source) for name, source in job.inputs.named.items() if name in PAIRS):
+        logger.warning(
+            "every pair is computed, which may take far longer: %s. Skipping holds a mask or bias of the keys whole,"
+            " so it needs a larger budget", reason,
+        )  # fmt: skip
 
 
 def _with_all_pairs(job: Job, reason: str) -> Job:

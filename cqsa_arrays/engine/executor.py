@@ -14,6 +14,7 @@ from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage.converted import unconverted
 from ..storage.inputs import Inputs
+from ..storage.key_vectors import along_keys
 from ..storage.reading.cache_space import release_heads_before
 from ..storage.reading.contiguous import mapped
 from ..system.trace import span
@@ -71,6 +72,7 @@ def run(
     """
     if plan.problem.order is not None:  # read the inputs that are sorted in space
         inputs = plan.problem.order.inputs
+    inputs = inputs.updated(**{name: along_keys(inputs[name]) for name in plan.problem.paged_names})
     start_s = time.perf_counter()
     bytes_read_before = inputs.bytes_read
     schedule = Schedule.of(plan, lane)
@@ -127,13 +129,14 @@ def _release_finished_heads(plan: Plan, inputs: Inputs, group: Group) -> None:
     """Let the caches of decoded chunks reuse the space of the heads that only the groups before ``group`` read."""
     if plan.lanes > 1:  # the next lane reads them again
         return
-    for name, along in plan.problem.axes.items():
+    for name in plan.problem.named:
         if not inputs[name].innermost.has_cache:
             continue
         source = unconverted(inputs[name])
         is_shared_with_later_entries = source.shape[0] == 1 and group.batch.stop < plan.problem.batch
         if not is_shared_with_later_entries:
             head_repeats = inputs[name].shape[1] // source.shape[1]
+            along = plan.problem.reduction.axis_of(name)
             batch, heads, _ = group.block_of(along, Range(0, 0), source.shape, head_repeats)
             release_heads_before(source, batch, heads.start)
 

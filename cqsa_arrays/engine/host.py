@@ -26,6 +26,7 @@ from ..system.arithmetic import round_up
 from ..system.maps import allocate
 from ..system.workers import Batch, Pool, Workers
 from .column_states import ColumnStates
+from .key_vectors import kernel_parts
 from .pages import Pages, shared_buffers
 from .patch_pages import PatchPages, suits_patch_threads
 from .resident import Resident
@@ -124,16 +125,21 @@ class HostResident(Resident):
             self.synchronize()  # finishes the previous part and writes its rows, while this part is computed
             self._deferred.append(wait)
         elif self._mixes_masks:
-            self._accumulate_by_mask(part, state)
+            for kernel_part in kernel_parts(self.problem, part):
+                self._accumulate_by_mask(kernel_part, state)
         elif self._kernel_reads_keys:  # for few rows, its threads read the keys from the file as they need them
             if not self._accumulate_stored(work, part, state):  # load the columns after all
-                self._kernel.accumulate(replace(part, columns=super()._columns(work)), state)
+                self._accumulate_loaded(replace(part, columns=super()._columns(work)), state)
         else:
             if self._patch_makers is not None and upcoming and upcoming.step and upcoming.group == work.group:
                 self._loading = self._patch_makers.start([upcoming], self._load_ahead)
-            self._kernel.accumulate(part, state)
+            self._accumulate_loaded(part, state)
         if work.ends_step:
             self.states.store(work.step.queries)
+
+    def _accumulate_loaded(self, part: Part, state: State) -> None:
+        for kernel_part in kernel_parts(self.problem, part):
+            self._kernel.accumulate(kernel_part, state)
 
     def _load_ahead(self, upcoming: Work) -> None:
         """Start to make the patches of the ``upcoming`` step. Runs in another thread, while the kernel computes."""
@@ -178,7 +184,8 @@ class HostResident(Resident):
             return False
         if work.visible(self.problem.attention, tokens) != tokens:  # the mask hides some keys of the block
             return False
-        pages_by_name = {name: self.pages[name] for name in self.problem.along(COLUMNS)}
+        paged_names = self.problem.paged_names  # the kernel reads only keys and values
+        pages_by_name = {name: self.pages[name] for name in self.problem.along(COLUMNS) if name not in paged_names}
         unread = {pages: pages.unread(tokens) for pages in set(pages_by_name.values())}  # inputs may share pages
         arrays = {}
         stored = {}
@@ -187,7 +194,8 @@ class HostResident(Resident):
             if block is None:  # it is resident already, or not stored in a way that compiled code can read
                 return False
             arrays[name], stored[name] = block  # an unfilled array of its shape, and where its elements are
-        part = replace(part, columns=[InputBlock(tokens, arrays)])
+        arrays |= {name: self.pages[name].load(tokens) for name in paged_names}
+        [part] = kernel_parts(self.problem, replace(part, columns=[InputBlock(tokens, arrays)]))
         if not cast("StreamingKernel", self._kernel).accumulate_stored(part, stored, state):
             return False
         for source in set(stored.values()):
@@ -249,7 +257,7 @@ def _open_pages(plan: Plan, inputs: Inputs, makers: Workers | None, stack: ExitS
     pages: dict[str, Pages] = {}
     for names, buffer in shared_buffers(plan, across_axes=sizes.is_square):
         first = names[0]
-        along = problem.axes[first]
+        along = problem.reduction.axis_of(first)
         repeats = problem.named[first].head_repeats
         source = unrepeated(inputs[first]) if repeats > 1 else inputs[first]
         shared: Pages

@@ -34,7 +34,7 @@ def unflattened(flat: Any, shape: tuple[int, ...], *, token_major: bool) -> Any:
 
 
 class Blocks(ABC):
-    """The resident blocks of ``source``, whose tokens lie ``along`` an axis, on the CPU or a GPU."""
+    """The resident blocks of ``source``, which has the heads of the axis ``along``, on the CPU or a GPU."""
 
     def __init__(self, source: TokenSource, along: str | None, head_repeats: int = 1) -> None:
         self._source = source

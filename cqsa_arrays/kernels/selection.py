@@ -80,13 +80,15 @@ def computed_tiles(
     rows: Range,
     blocks: Sequence[KeyBlock],
     arrays: Sequence[Any],
+    first_key: int,
     chunk_rows: int,
 ) -> Iterator[tuple[KeyBlock, np.ndarray]]:
     """Yield the keys and the booleans (rows, keys) of each tile with a visible pair. The next tile overwrites them.
 
-    ``arrays`` are the boolean arrays that the mask refers to, (rows, keys). Tiles begin at fixed keys of a block, so
-    the sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the length of the plan's query
-    chunks. If ``mask`` has several batch entries (see ``tile_entries``), the booleans are (entries, 1, rows, keys).
+    ``arrays`` are the boolean arrays that the mask refers to, (rows, keys from ``first_key`` on). Tiles begin at fixed
+    keys of a block, so the sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the length of
+    the plan's query chunks. If ``mask`` has several batch entries (see ``tile_entries``), the booleans are
+    (entries, 1, rows, keys).
     """
     width = tile_keys(chunk_rows)
     segments = _compared_ids(mask)
@@ -101,10 +103,11 @@ def computed_tiles(
         for keys, live in live_tiles(block.tokens, runs, width):
             shown = memory[: len(rows) * len(keys)].reshape(len(rows), len(keys))
             shown[:] = False
+            columns = live.shifted(-first_key).slice
             # Evaluate the condition on the ``live`` keys, in strips of rows whose temporary arrays fit.
             for strip in rows.split(max(1, pairs_at_once // len(live))):
                 index = strip.within(rows)
-                parts = [part_of(array, index, live.slice) for array in arrays]
+                parts = [part_of(array, index, columns) for array in arrays]
                 shown[index, live.within(keys)] = values(mask.node, strip, live, parts)
             if shown.any():
                 yield block.part(keys), shown

@@ -14,7 +14,7 @@ from ..kernels.base import KeyBlock
 from ..kernels.cpu.codegen.scores import Variant, variant_of
 from ..kernels.cpu.descriptor import Descriptor
 from ..kernels.cpu.driver import Done
-from ..kernels.selection import HOST_TILE_ROWS, computed_tiles, rows_of_narrow_tile
+from ..kernels.selection import HOST_TILE_ROWS, computed_tiles, part_of, rows_of_narrow_tile
 from ..planner import Problem
 from ..planner.kernel import InputBlock, Part
 from ..scoring.attention import Attention
@@ -58,11 +58,13 @@ def launches(
     bias = queries.arrays.get("bias")
     if not (isinstance(mask, Condition) and is_computed(mask)):
         booleans = next(iter(queries.masks), None)
-        yield Descriptor(q, tokens.start, blocks, attention, bias, booleans, 0, by_rows, folds_heads)
+        yield Descriptor(q, tokens.start, blocks, attention, bias, booleans, queries.first_key, by_rows, folds_heads)
         return
     arrays = [array[0, 0] for array in queries.masks]
-    for block, shown in computed_tiles(mask, tokens, blocks, arrays, chunk_rows=chunk_rows):
-        yield Descriptor(q, tokens.start, [block], attention, bias, shown, block.start, by_rows, folds_heads)
+    for block, shown in computed_tiles(mask, tokens, blocks, arrays, queries.first_key, chunk_rows=chunk_rows):
+        tile_keys = block.tokens.shifted(-queries.first_key)
+        tile_bias = None if bias is None else part_of(bias, slice(None), tile_keys.slice)
+        yield Descriptor(q, tokens.start, [block], attention, tile_bias, shown, block.start, by_rows, folds_heads)
 
 
 class PanelKernel(ABC):

@@ -127,7 +127,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         rows = sizes.query_heads * sizes.query_chunk
         keys = keys_at_once(problem, sizes)
         key_bytes = sizes.key_heads * keys * problem.head_dim * problem.k.itemsize
-        room_bytes = key_bytes if problem.keys_in_place else key_bytes // 8  # copied keys compete for the budget
+        room_bytes = key_bytes if problem.unpaged_keys_in_place else key_bytes // 8  # copies compete for the budget
         fitting = room_bytes // (rows * problem.state.row_bytes)
         wanted = 2 * MAX_MULTIPROCESSORS * 128 // max(128, rows)  # two blocks of 128 rows on each multiprocessor
         parts = min(wanted, max_parts(keys, problem.state.fields[0].width or 1), fitting)

@@ -105,7 +105,7 @@ def _host_buffers(problem: Problem, sizes: Residency, states: str) -> Iterator[B
     staging_bytes = _staging_bytes(sizes)
     for operand in copied_inputs:
         vector_bytes = aligned(operand.shape[3] * operand.itemsize)
-        if _serves_all_tiles(problem, operand) and vector_bytes > 2 * STAGING_BYTES:
+        if problem.serves_all_tiles(operand) and vector_bytes > 2 * STAGING_BYTES:
             # Pageable memory suffices for a single upload, and takes less than enlarging every staging buffer.
             yield Buffer("key vector", "mask or bias of the keys", HOST, (1, vector_bytes), "uint8")
         else:
@@ -126,33 +126,30 @@ def _staging_bytes(sizes: Residency) -> int:
     return LARGE_STAGING_BYTES if sizes.large_staging else STAGING_BYTES
 
 
-def _serves_all_tiles(problem: Problem, operand: Operand) -> bool:
-    """Whether ``operand`` is a single vector, such as a mask of all cells of a grid, which stays in one slot."""
-    return problem.grid is not None and operand.shape[:3] == (1, 1, 1)
-
-
 def _chunks(problem: Problem, sizes: Residency, terms: Mapping[str, str], dtype: str | None = None) -> Iterator[Buffer]:
     """Yield the slots for chunks of each input, which are read as ``dtype`` or, if that is None, as stored.
 
     ``terms`` names the row of the memory table for an input. Inputs that are used in place get no slots.
     """
-    for along, slots, heads, tokens in (
-        (COLUMNS, sizes.key_slots, sizes.key_heads, sizes.key_chunk),
-        (ROWS, sizes.query_slots, sizes.query_heads, sizes.query_chunk),
+    heads_along: dict[str | None, int] = {COLUMNS: sizes.key_heads, ROWS: sizes.query_heads}
+    for along, slots, tokens in (
+        (COLUMNS, sizes.key_slots, sizes.key_chunk),
+        (ROWS, sizes.query_slots, sizes.query_chunk),
     ):
         for name, operand in problem.along(along).items():
             # In a bias, an axis of length 1 is broadcast.
             input_batch, input_heads, input_tokens, dim = operand.shape
+            heads = heads_along[problem.reduction.axis_of(name)]
             slot_heads = heads
             if Reshaping.of(problem.reduction).mixed_heads:  # a block has all heads of its batch entries
                 slot_heads = heads // problem.query_heads * input_heads
             slot_heads = _distinct_heads(min(slot_heads, input_batch * input_heads), operand)
             slot_tokens = min(math.ceil(tokens * problem.tokens_per_row[name]), input_tokens)
-            term = terms.get(name, f"chunks of {name}")
+            term = f"chunks of {name}" if name in problem.paged_names else terms.get(name, f"chunks of {name}")
             # Masks stay boolean.
             slot_dtype = dtype if dtype and name not in MASKS else operand.dtype
             slot_count = 0 if operand.in_place else slots
-            if _serves_all_tiles(problem, operand):
+            if problem.serves_all_tiles(operand):
                 slot_count = min(slot_count, 1)
             yield Buffer(name, term, MEMORY, (slot_count, slot_heads, slot_tokens, dim), slot_dtype)
     for name, operand in problem.along(WHOLE).items():  # such as weights, which are resident in full
@@ -256,7 +253,7 @@ def keys_of_block(problem: Problem, sizes: Residency) -> int | None:
 
     Keys that are copied in compete with the states of the parts for the budget, so the plan decides about them.
     """
-    if sizes.whole_keys or not (problem.keys_in_place or sizes.divides_copied_keys):
+    if sizes.whole_keys or not (problem.unpaged_keys_in_place or sizes.divides_copied_keys):
         return None
     # Dividing the keys changes the bits. A job does not record whether its scratch is lean, so it always divides them.
     if sizes.lean_scratch and problem.result.place != "file":

@@ -218,11 +218,12 @@ def cqs_candidate(problem: Problem, machine: Machine, group: tuple[int, int], st
     visible_chunks = ceil(visible_blocks(problem, machine, chunks, chunks))
     loads = float(max(1, min(set_size(chunks), visible_chunks)))
     groups = problem.batch * problem.query_heads / residency.query_heads
+    calls_per_chunk = max(loads, visible_chunks) if problem.launches_each_key_block else loads
     access = AccessPattern(
         query_loads=loads,
         key_loads=loads,
         state_moves=0.0 if states == MEMORY else loads,
-        steps=ceil(groups * chunks * loads),
+        steps=ceil(groups * chunks * calls_per_chunk),
         rows_per_step=residency.query_chunk,
         first_keys=residency.key_chunk,
         rows_are_keys=machine.gpu and residency.is_square and loads == set_size(chunks),
@@ -269,8 +270,9 @@ def rectangular_residency(
         query_slots = 2  # a layer on the CPU reads the next tile while it computes one
 
     state: StateLayout | None = problem.state
-    step_has_all_keys = key_parts == 1 or (keys_stay and (sliding or 0) <= MAX_PIECES)
-    if machine.gpu and step_has_all_keys and _is_one_launch(problem, keys.longest * key_slots):
+    joins_blocks = keys_stay and (sliding or 0) <= MAX_PIECES and not problem.launches_each_key_block
+    launch_has_all_keys = key_parts == 1 or joins_blocks
+    if machine.gpu and launch_has_all_keys and _is_one_launch(problem, keys.longest * key_slots):
         state = None  # the kernel writes finished rows directly
     return Residency(
         query_heads=group_heads,
@@ -317,6 +319,8 @@ def rectangular_candidate(
         runs = problem.attention.mask.runs(Range(0, residency.query_chunk))
         visible_keys = sum(len(run & Range(0, problem.key_tokens)) for run in runs)
         first_keys = round_up(max(visible_keys, 1), residency.key_chunk)
+        if problem.launches_each_key_block:
+            steps_per_tile = max(1.0, visible_blocks(problem, machine, query_parts, key_parts))
     elif key_parts > 1:
         steps_per_tile = max(1.0, visible_blocks(problem, machine, query_parts, key_parts))
         if machine.gpu:  # each step copies a whole block, unless the tile before has left it in its slot
@@ -408,6 +412,8 @@ def edge_tiles(problem: Problem, residency: Residency, parts: tuple[int, int], r
     arrived, and at the end only few rows remain to be copied. That pays if each group is one launch that finishes its
     rows, and takes the GPU longer than it takes Python.
     """
+    if problem.launches_each_key_block:  # the first group would have several blocks, and so need states
+        return 1
     groups = problem.batch * problem.key_heads / residency.key_heads
     group_s = problem.pairs / groups * rates.device_s(problem.rows.dtype, problem.flops_per_pair)
     rows_are_copied = residency.state is None and not problem.result.on_device

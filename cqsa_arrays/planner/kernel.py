@@ -11,7 +11,7 @@ from ..kernels.base import KeyBlock, RowsDone, StoredBlock
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State
-from ..storage.inputs import PAIRS
+from ..storage.inputs import MASKS
 from .groups import Group
 
 # Returns the slots of a buffer of ``Reduction.workspace``, by its name.
@@ -25,18 +25,22 @@ GENERAL = "general-"
 
 @dataclass(frozen=True, slots=True)
 class InputBlock:
-    """Some tokens of the inputs along one axis. Arrays are (batch, heads, tokens, dim), with contiguous vectors."""
+    """Some tokens of the inputs along one axis. Arrays are (batch, heads, tokens, dim), with contiguous vectors.
+
+    Masks and biases come with the queries. Their last axis begins at ``first_key``, unless it is broadcast.
+    """
 
     tokens: Range
     arrays: Mapping[str, Any]
+    first_key: int = 0
 
     def __getitem__(self, name: str) -> Any:
         return self.arrays[name]
 
     @property
     def masks(self) -> list[Any]:
-        """The boolean arrays of the mask, if the queries lie along this axis."""
-        return [array for name, array in self.arrays.items() if name in PAIRS[1:]]
+        """The boolean arrays of the mask in the order of their numbers, if the queries lie along this axis."""
+        return [self.arrays[name] for name in MASKS if name in self.arrays]
 
     @property
     def key_block(self) -> KeyBlock:
@@ -52,7 +56,7 @@ class InputBlock:
             factor = tokens_per_row(name)
             index = tokens.scaled(factor).within(self.tokens.scaled(factor))
             arrays[name] = array[:, :, index] if array.shape[2] > 1 else array
-        return InputBlock(tokens, arrays)
+        return InputBlock(tokens, arrays, self.first_key)
 
     def of_heads(self, batch: slice, heads: slice) -> InputBlock:
         """Return the block of some batch entries and heads. An axis of length 1 is broadcast, and stays."""
@@ -60,7 +64,7 @@ class InputBlock:
         for name, array in self.arrays.items():
             entries = array[batch] if len(array) > 1 else array
             arrays[name] = entries[:, heads] if entries.shape[1] > 1 else entries
-        return InputBlock(self.tokens, arrays)
+        return InputBlock(self.tokens, arrays, self.first_key)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
 
 from ..scoring.state_layout import Field
 from ..storage.grids.geometry import PatchGeometry
@@ -12,6 +12,13 @@ from ..system.pickles import defaults_for_new_fields
 
 # The inputs that commands and functions can name, if they have moved.
 INPUTS = ("q", "k", "v", "bias")
+
+
+class PieceMemory(NamedTuple):
+    """What reading a key vector in pieces takes: ``staging_bytes`` during a read, and ``kept_bytes`` between reads."""
+
+    staging_bytes: int
+    kept_bytes: int
 
 
 @defaults_for_new_fields
@@ -40,6 +47,20 @@ class Operand:
     head_repeats: int = 1
     # The input's patches, if they only repeat the elements of boxes of cells.
     patches: PatchGeometry | None = None
+    # Set for a mask or bias of the keys that can be paged.
+    pieces: PieceMemory | None = None
+
+    def along_keys(self) -> Operand:
+        """Return a mask or bias of the keys as it is paged: with a token for each key."""
+        assert self.pieces is not None
+        batch, heads, _, keys = self.shape
+        return replace(
+            self,
+            shape=(batch, heads, keys, 1),
+            token_major=False,
+            staging_bytes=self.pieces.staging_bytes,
+            held_bytes=self.held_bytes + self.pieces.kept_bytes,
+        )
 
     @property
     def file_bytes(self) -> int:

@@ -63,7 +63,7 @@ def choose_on(problem: Problem, budget: Budget, machine: Machine, *, gpu: Gpu | 
         return plan
     search = _Search(
         plan=plan,
-        machine=replace(machine, divides_copied_keys=not problem.keys_in_place),
+        machine=replace(machine, divides_copied_keys=not problem.unpaged_keys_in_place),
         gpu=slowest_like(gpu),  # the choice changes bits
         lanes=choices["lanes"],
         keeps_cqs=choices["cover"] == "cqs" or choices["chunks"] is not None or _is_dense_square(problem),

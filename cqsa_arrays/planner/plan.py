@@ -255,7 +255,7 @@ class Plan:
         problem = self.problem
         chosen = self.chosen
         facts: dict[str, object] = {
-            "inputs": [[list(operand.shape), operand.dtype] for operand in problem.operands],
+            "inputs": [[list(operand.shape), operand.dtype] for operand in problem.named.values()],
             "result": problem.result.dtype,
             "state": problem.compute_dtype,
             "attention": problem.facts_record(),
@@ -279,6 +279,8 @@ class Plan:
             facts["lean scratch"] = True
         if chosen.divides_copied_keys:
             facts["divided keys"] = True
+        if problem.launches_each_key_block and chosen.step_keys > chosen.residency.key_chunk:
+            facts["a launch for each key block"] = True
         if problem.skipping is not None:
             facts["skipping"] = problem.skipping.to_dict()
         if self.cpu_lanes:
@@ -375,7 +377,8 @@ class Plan:
         methods = self.read_methods
         for name, operand in problem.named.items():
             method = f", {methods[name]}" if name in methods else ""
-            lines.append(f"  {name:<12} {one_line(operand.description)}{method}")
+            paging = ", paged with the keys" if name in problem.paged_names else ""
+            lines.append(f"  {name:<12} {one_line(operand.description)}{paging}{method}")
         output = one_line(problem.result.description)
         lines.append(f"  output       {output}, {problem.result.dtype}, {format_bytes(problem.output_bytes)}")
         return lines

@@ -52,6 +52,7 @@ class Problem:
     max_step_keys: int | None = None  # on the columns of a step without states, or of the rectangular cover
     max_block_rows: int | None = None  # on the rows of a ``Blocked`` block
     max_launch_keys: int | None = None  # on the columns of a launch, if its rows have states
+    pages_key_vectors: bool = False  # see ``planner.key_vectors``
 
     @lazy_attribute
     def named(self) -> dict[str, Operand]:
@@ -60,8 +61,35 @@ class Problem:
 
     @lazy_attribute
     def axes(self) -> dict[str, str | None]:
-        """The axis of each input."""
-        return {name: self.reduction.axis_of(name) for name in self.named}
+        """The axis along which the tokens of each input lie. A paged key vector has the heads of q all the same."""
+        axes = {name: self.reduction.axis_of(name) for name in self.named}
+        for name in self.paged_names:
+            axes[name] = axes["k"]
+        return axes
+
+    @lazy_attribute
+    def pageable_names(self) -> tuple[str, ...]:
+        """The masks and biases of the keys that can be paged with the blocks of keys."""
+        return tuple(name for name, operand in self.inputs if operand.pieces is not None)
+
+    @property
+    def paged_names(self) -> tuple[str, ...]:
+        """Those that are paged."""
+        return self.pageable_names if self.pages_key_vectors else ()
+
+    @property
+    def launches_each_key_block(self) -> bool:
+        """Whether a step calls its kernel once for each block of columns, because each brings a mask or bias."""
+        return bool(self.paged_names) and self.axes["k"] == COLUMNS
+
+    @lazy_attribute
+    def as_read(self) -> dict[str, Operand]:
+        """All inputs by name, with the shapes that their blocks are cut from."""
+        return self.named | {name: self.named[name].along_keys() for name in self.paged_names}
+
+    def serves_all_tiles(self, operand: Operand) -> bool:
+        """Whether ``operand`` is a single vector, such as a mask of all cells of a grid, which stays in one slot."""
+        return self.grid is not None and operand.shape[:3] == (1, 1, 1)
 
     @lazy_attribute
     def tokens_per_row(self) -> dict[str, int | Fraction]:
@@ -88,8 +116,8 @@ class Problem:
         return self.max_step_keys is None or min(keys, self.key_tokens) <= self.max_step_keys
 
     def along(self, axis: str) -> dict[str, Operand]:
-        """The inputs along ``ROWS``, ``COLUMNS`` or ``WHOLE``, by name."""
-        return {name: operand for name, operand in self.inputs if self.axes[name] == axis}
+        """The inputs along ``ROWS``, ``COLUMNS`` or ``WHOLE``, by name and ``as_read``."""
+        return {name: operand for name, operand in self.as_read.items() if self.axes[name] == axis}
 
     def shared_inputs(self, *, across_axes: bool) -> list[list[str]]:
         """The names of the inputs, grouped by their elements, and by their axis unless ``across_axes``."""
@@ -155,12 +183,19 @@ class Problem:
 
     @property
     def operands(self) -> tuple[Operand, ...]:
-        return tuple(self.named.values())
+        """All inputs ``as_read``."""
+        return tuple(self.as_read.values())
 
     @property
     def keys_in_place(self) -> bool:
         """Whether keys and values are used in place, so that key blocks of any length take no memory."""
         return self.columns_in_result and all(operand.in_place for operand in self.along(COLUMNS).values())
+
+    @property
+    def unpaged_keys_in_place(self) -> bool:
+        """Whether ``keys_in_place`` holds, except for any paged mask or bias."""
+        columns = self.along(COLUMNS)
+        return self.columns_in_result and all(columns[name].in_place for name in columns.keys() - self.paged_names)
 
     @lazy_attribute
     def column_state(self) -> StateLayout:
@@ -315,7 +350,7 @@ class Problem:
         """Return ``to_dict`` as a record of ``system.json_text``."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
         for entry in operands.values():  # outputs store this, and must not depend on the file system of an input
-            del entry["window_bytes"], entry["map_obstacle"], entry["head_repeats"], entry["patches"]
+            del entry["window_bytes"], entry["map_obstacle"], entry["head_repeats"], entry["patches"], entry["pieces"]
         names = [output.name for output in (*self.result.outputs, *self.result.column_outputs)]
         result = asdict(self.result)
         del result["column_outputs"], result["writer_bytes"]

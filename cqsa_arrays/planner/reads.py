@@ -41,7 +41,7 @@ def read_methods(problem: Problem, chosen: Candidate, asked: str, *, gpu: bool) 
 
     Windows take memory that every plan has for staging, so the choice changes neither a plan nor the smallest budget.
     """
-    files = {name: operand for name, operand in problem.inputs if operand.window_bytes or operand.map_obstacle}
+    files = {name: operand for name, operand in problem.as_read.items() if operand.window_bytes or operand.map_obstacle}
     mappable = {name: operand for name, operand in files.items() if operand.window_bytes}
     share = _mapping_share(problem, chosen, mappable, gpu=gpu) if mappable and asked == "auto" else 0.0
 

@@ -39,6 +39,10 @@ class Range:
         """Return the slice that selects these tokens from an array of the tokens ``outer``."""
         return slice(self.start - outer.start, self.stop - outer.start)
 
+    def shifted(self, tokens: int) -> Range:
+        """Return the range that lies this many ``tokens`` later."""
+        return Range(self.start + tokens, self.stop + tokens)
+
     def scaled(self, factor: int | Fraction) -> Range:
         """Return the range that holds these tokens in a sequence that is ``factor`` times as long."""
         return self if factor == 1 else Range(math.floor(self.start * factor), math.ceil(self.stop * factor))

@@ -18,7 +18,7 @@ from ..scoring.scores.score import Distance, DotProduct, Score
 from ..system.caches import lazy_attribute
 from ..system.units import format_bytes
 from .boxes import MAX_NODES
-from .errors import NoSkipping
+from .errors import NoRoomToSkip, NoSkipping
 from .reading import Head, Resources, Side
 from .values import Values
 from .verdict import FIRST_STORED_VERSION, VERSION, Relevance, Verdict
@@ -115,9 +115,8 @@ class FirstPass(ABC):
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
         if self.resources.size_bytes > self.room_bytes * RESERVED_SHARE or self._vector_bytes > self.room_bytes / 2:
             needed_bytes = max(self.resources.size_bytes / RESERVED_SHARE, 2 * self._vector_bytes)
-            raise NoSkipping(
-                f"a first pass needs {format_bytes(int(needed_bytes - self.room_bytes))} more of the budget"
-            )
+            reason = f"a first pass needs {format_bytes(int(needed_bytes - self.room_bytes))} more of the budget"
+            raise NoRoomToSkip(reason) if self._saves(0) else NoSkipping(reason)
         if not self._saves(0):
             raise NoSkipping(TOO_SMALL)
 

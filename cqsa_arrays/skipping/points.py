@@ -24,7 +24,7 @@ from ..system.units import format_bytes
 from .arrangement import Arrangement, Arranger
 from .boxes import MAX_NODES, Tree
 from .decay import nan_has_no_weight
-from .errors import NoSkipping
+from .errors import NoRoomToSkip, NoSkipping
 from .findings import Findings
 from .first_pass import RESERVED_SHARE, FirstPass, pair_flops
 from .heads import array_of
@@ -69,6 +69,7 @@ MIN_PLAN_BYTES = 7 << 19
 ROOM_PARTS_WITH_DISK = 3
 # A repeated search must find the runs of its job, however many they are.
 UNLIMITED_RUNS = 2**62
+NO_ROOM_TO_SORT = "the coordinates do not fit the budget"
 
 
 class PointPass(FirstPass):
@@ -89,7 +90,8 @@ class PointPass(FirstPass):
             raise NoSkipping("in a sample of the points, too few keys are provably negligible")
         why_unsorted = self._with_shared_points._why_unsorted
         if why_unsorted and not self._has_far_pairs(partial(Sample.far_share, in_stored_order=True)):
-            raise NoSkipping(f"points that follow each other are not near, and they keep their order: {why_unsorted}")
+            reason = f"points that follow each other are not near, and they keep their order: {why_unsorted}"
+            raise NoRoomToSkip(reason) if why_unsorted.startswith(NO_ROOM_TO_SORT) else NoSkipping(reason)
 
     def _takes_as_long_as(self, passes: int) -> bool:
         """Whether computing all pairs takes at least as long as this many first ``passes``."""
@@ -212,7 +214,7 @@ class PointPass(FirstPass):
                 if verdict is not None:
                     return verdict
             settings = settings._replace(leaf=2 * settings.leaf)
-        raise NoSkipping("the list of the near keys does not fit the budget")
+        raise NoRoomToSkip("the list of the near keys does not fit the budget")
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
         settings = Settings.from_record(stored)
@@ -321,7 +323,7 @@ class PointPass(FirstPass):
             return "they are too many to sort"
         if self._sorting.lacking_bytes > 0:
             more = format_bytes(int(self._sorting.lacking_bytes / HELD_SHARE))
-            return f"the coordinates do not fit the budget, by {more}"
+            return f"{NO_ROOM_TO_SORT}, by {more}"
         return None
 
     def _in_search_order(self, settings: Settings) -> Arranged:

@@ -21,6 +21,7 @@ from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS
+from ..storage.key_vectors import KeyVectors, has_key_pieces
 from .checks import Computation, Runs, StoredArrays, check_outputs, coarsest, row_count
 from .coverage import out_of
 from .gaps import Gaps
@@ -128,7 +129,10 @@ def _inputs_of_rows(sources: Inputs, reduction: Reduction, rows: Range, arrays: 
     given: dict[str, Any] = {name: arrays[name] for name in names}
     for name in names & sources.named.keys():
         if name in PAIRS and "q" in sources.named:
-            given[name] = _key_columns(sources[name], rows) if rows_are_keys else read_tokens(sources[name], rows)
+            if rows_are_keys:
+                given[name] = _key_columns(sources[name], rows)
+            elif not has_key_pieces(sources[name]):  # such a vector serves all rows, and the call pages it
+                given[name] = read_tokens(sources[name], rows)
         elif reduction.axis_of(name) == ROWS:
             given[name] = MatchedArray(read_tokens(sources[name], rows), Layout("bhnd"), {})
     return given
@@ -151,6 +155,9 @@ def _key_columns(source: TokenSource, keys: Range) -> LazyArray:
     def read(key: tuple[slice, ...]) -> np.ndarray:
         batch, heads, rows = (Range(part.start, part.stop) for part in key[:3])
         block = np.empty((len(batch), len(heads), len(rows), len(columns)), source.dtype)
+        if has_key_pieces(source):
+            KeyVectors(source).read(batch, heads, columns, block.swapaxes(2, 3))
+            return block[..., key[3]]
         rows_per_read = max(1, _READ_ELEMENTS // (len(batch) * len(heads) * all_keys))
         for part in rows.split(rows_per_read):
             full_rows = np.empty((len(batch), len(heads), len(part), all_keys), source.dtype)

@@ -131,6 +131,8 @@ def choice(plan: Plan) -> dict[str, Any]:
         choices["lean_scratch"] = plan.chosen.residency.lean_scratch
     if plan.chosen.divides_copied_keys:
         choices["divides_copied_keys"] = True
+    if plan.problem.paged_names:
+        choices["pages_key_vectors"] = True
     return choices
 
 
@@ -184,7 +186,7 @@ def _device_fields(fields: Fields) -> dict[str, Any]:
     chosen.text("cover", "cqs|rectangular")
     chosen.text("states", f"{MEMORY}|{HOST}|{DISK}")
     chosen.flag("keys_stay")
-    for name in ("lean_scratch", "divides_copied_keys"):
+    for name in ("lean_scratch", "divides_copied_keys", "pages_key_vectors"):
         if name in chosen.found:
             chosen.flag(name)
     for name in _COUNTS:

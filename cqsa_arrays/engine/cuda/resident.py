@@ -30,13 +30,14 @@ from ...system.gpu_scope import gpu_scope
 from ...system.maps import allocate
 from ...system.trace import add_span, now
 from ...system.workers import reusable_workers
+from ..key_vectors import kernel_parts
 from ..pages import shared_buffers
 from ..resident import Resident
 from ..schedule import Work
 from ..statefile import StateFile
 from .arena import Arena, StagingPool, try_pinned
 from .copy_threads import CopyThreads, started
-from .kernel import QueuedKernel
+from .kernel import DeviceState, QueuedKernel
 from .output_writer import OutputWriter
 from .pages import Access, DevicePages, access_to
 from .results import DeviceResults, OutputSlices, OutputTiles, ResultArrays
@@ -109,7 +110,7 @@ class DeviceResident(Resident):
         self.pages = {}
         for names, buffer in shared_buffers(plan, across_axes=chosen.residency.is_square):
             name = names[0]
-            pages = DevicePages(inputs[name], accesses[name], upload, arena, buffer, problem.axes[name])
+            pages = DevicePages(inputs[name], accesses[name], upload, arena, buffer, problem.reduction.axis_of(name))
             self.pages |= dict.fromkeys(names, pages)
         self._preload(first)
 
@@ -149,6 +150,20 @@ class DeviceResident(Resident):
         stream = self._streams[work.group, chunk]
         state = states.load(chunk, work.rows, stream) if states else None
         out = None if states else self._results.target(work.group, chunk, work.rows)
+        for kernel_part in kernel_parts(self.problem, part):
+            finished = self._launch(kernel_part, state, out, stream)
+            if state is not None:
+                state = state._replace(fresh=False)
+        for pages in self.pages.values():
+            pages.release(stream, finished)  # their slots may be refilled after that event
+        self._preload(upcoming)  # the remaining blocks, into slots that this launch reads
+        if states:
+            states.store(chunk, work.rows, finished)
+            if upcoming is not None and upcoming.step is not None and upcoming.group == work.group:
+                states.preload(upcoming.step.queries)
+
+    def _launch(self, part: Part, state: DeviceState | None, out: Any, stream: Stream) -> Event:
+        """Queue the kernel on ``stream``, and return the event that follows it."""
 
         def wait_for_blocks() -> None:  # the kernel calls this before it launches
             for pages in self.pages.values():
@@ -163,13 +178,7 @@ class DeviceResident(Resident):
         # Each launch in flight holds one of the ``BOUND_SLOTS`` for its mask, and the next needs a free one.
         while self._in_flight and (len(self._in_flight) >= BOUND_SLOTS or self._in_flight[0].finished.done):
             self.catch_up()
-        for pages in self.pages.values():
-            pages.release(stream, finished)  # their slots may be refilled after that event
-        self._preload(upcoming)  # the remaining blocks, into slots that this launch reads
-        if states:
-            states.store(chunk, work.rows, finished)
-            if upcoming is not None and upcoming.step is not None and upcoming.group == work.group:
-                states.preload(upcoming.step.queries)
+        return finished
 
     def _preload(self, work: Work | None) -> None:
         """Start to copy blocks of ``work`` into slots that no loaded block needs."""

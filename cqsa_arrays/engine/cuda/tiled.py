@@ -81,9 +81,10 @@ class TiledLauncher:
         """Fill each tile of the mask, and launch it."""
         assert self._mask_scratch is not None
         first = columns[0]
-        arrays = [self._oriented(array, rows) for array in (*rows.masks, *first.masks)]
+        queries = first if self._variant.transposed else rows
+        arrays = [self._oriented(array, queries, rows) for array in queries.masks]
         # Mask arrays that come with the columns are transposed, and begin at the first token of their block.
-        origin = rows.tokens.start, first.tokens.start if first.masks else 0
+        origin = rows.tokens.start, first.tokens.start if first.masks else rows.first_key
         batch, heads = max(self._vectors(block).keys.shape[:2] for block in (rows, first))
         filler = MaskFiller(self._mask_scratch, attention.mask, batch, heads, arrays, origin)
         held = []
@@ -132,13 +133,14 @@ class TiledLauncher:
 
         # The bias and the mask come with the queries, which are the columns of a transposed kernel.
         query_blocks = columns if variant.transposed else [rows]
-        queries = [block.arrays for block in query_blocks]
-        bias = self._oriented(queries[0].get("bias"), rows)
+        first_queries = query_blocks[0]
+        first_key = 0 if variant.transposed else rows.first_key
+        bias = self._oriented(first_queries.arrays.get("bias"), first_queries, rows)
         leading_shape = batches, max(heads, column_heads), row_count
         bias = _broadcast(bias, leading_shape)
         if tile is None:
-            mask = _broadcast(self._oriented(queries[0].get("mask1"), rows), leading_shape)
-            mask_start = blocks[0].start if variant.transposed else 0
+            mask = _broadcast(self._oriented(first_queries.arrays.get("mask1"), first_queries, rows), leading_shape)
+            mask_start = blocks[0].start if variant.transposed else first_key
         else:
             mask = tile.shown
             mask_start = tile.first_key
@@ -154,12 +156,14 @@ class TiledLauncher:
             fresh=False,
             may_fold=False,
             pairs=bias,
+            pair_start=first_key,
             mask=mask,
             mask_start=mask_start,
         )
         call["aligned"] &= is_aligned(row_vectors.values)
         if variant.transposed:  # the bias and the mask are transposed views, whose columns are not contiguous
             _set_steps(call, bias, mask, blocks[0].tokens)
+        queries = [block.arrays for block in query_blocks]
         arrays = pack_arrays(state, row_vectors.values, rows.arrays.get("acc"), queries, column_heads)
 
         grid = batches * heads * ceil_div(row_count, variant.block_rows)  # a thread block for each block of rows
@@ -224,11 +228,11 @@ class TiledLauncher:
         call["partial"] = self._room.data.ptr
         return parts
 
-    def _oriented(self, array: Any, rows: InputBlock) -> Any:
-        """Return a bias or mask array as a view (batch, heads, rows, columns); None stays None."""
+    def _oriented(self, array: Any, queries: InputBlock, rows: InputBlock) -> Any:
+        """Return a bias or mask array of ``queries`` as a view (batch, heads, rows, columns); None stays None."""
         if array is None or not self._variant.transposed:
             return array
-        return part_of(array.swapaxes(2, 3), rows.tokens.slice)
+        return part_of(array.swapaxes(2, 3), rows.tokens.shifted(-queries.first_key).slice)
 
     @staticmethod
     def _vectors(block: InputBlock) -> KeyBlock:

@@ -45,6 +45,12 @@ def strided(array: np.ndarray) -> tuple[int, ...]:
     )
 
 
+def counted_from_key_0(array: np.ndarray, first_key: int) -> tuple[int, ...]:
+    """Return ``strided`` for a mask or bias that begins at ``first_key``. Kernels index it by the keys' tokens."""
+    address, *strides = strided(array)
+    return address - first_key * strides[-1], *strides
+
+
 def state_fields(acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None) -> tuple[int, ...]:
     """Return the ``strided`` fields of the three arrays of a state. ``m`` and ``normalizer`` may be missing."""
     if m is None and normalizer is None:

@@ -18,7 +18,7 @@ from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
-from .addresses import NO_ARRAY, array_fields, bytes_address, strided
+from .addresses import NO_ARRAY, array_fields, bytes_address, counted_from_key_0, strided
 from .code import address_of
 from .codegen.formula import program_of
 from .codegen.records import Keys, Layer
@@ -45,8 +45,8 @@ class Descriptor:
     """The inputs of a call: ``fields`` are those of ``Call`` from ``batches`` on, valid while this object exists.
 
     Arrays have four axes, one dtype and a contiguous last axis; ``blocks`` are (first token, keys, values), in token
-    order. ``bias`` and ``booleans`` are broadcast to (batch, heads, rows, keys), with any strides. The booleans begin
-    at ``first_key``. ``by_rows`` skips compiling the score code, which the row kernel does not call.
+    order. ``bias`` and ``booleans`` are broadcast to (batch, heads, rows, keys), with any strides. Both begin at
+    ``first_key``. ``by_rows`` skips compiling the score code, which the row kernel does not call.
 
     With ``folds_heads``, the query heads of a key head share their work items, so they must have the same mask.
     ``folded_shape`` is ``shape`` with these heads counted as the rows of one.
@@ -92,11 +92,8 @@ class Descriptor:
         heads_per_key = heads // key_heads
         self.folded_heads = folded = heads_per_key if folds_heads else 1
         self.folded_shape = (batches, heads // folded, rows * folded, head_dim, value_dim)
-        bias_fields = NO_ARRAY if bias is None else strided(bias)
-        boolean_fields = NO_ARRAY if booleans is None else strided(booleans)
-        if first_key:  # the kernel indexes the booleans from key 0
-            address, *strides = boolean_fields
-            boolean_fields = address - first_key * strides[-1], *strides
+        bias_fields = NO_ARRAY if bias is None else counted_from_key_0(bias, first_key)
+        boolean_fields = NO_ARRAY if booleans is None else counted_from_key_0(booleans, first_key)
         score_code = 0 if by_rows else address_of(score_block, dtype, self.variant)
         self.fields = (
             batches, heads, rows, head_dim, value_dim, heads_per_key, folded, query_start,

@@ -20,7 +20,7 @@ from ...scoring.masking.segment_ids import Ids, Segments
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct, Score
 from ...system.arithmetic import ceil_div, round_up
-from .addresses import array_fields, bytes_address, state_fields, strided
+from .addresses import array_fields, bytes_address, counted_from_key_0, state_fields
 from .code import address_of
 from .codegen.diagonal_runs import DiagonalCall, GridAxis, add_run
 from .codegen.diagonals import Differences, Flags, attend_diagonals
@@ -108,6 +108,7 @@ class DiagonalKernel:
         targets: Targets,
         threads: int | Sequence[np.ndarray],
         done: Done = None,
+        first_key: int = 0,
     ) -> None:
         """Compute the attention of ``queries`` into ``targets``, with arguments like those of a ``Descriptor``.
 
@@ -115,7 +116,8 @@ class DiagonalKernel:
         scratch of each thread, or their number if they use the memory of the pool.
         """
         intervals, segments = self._selections(attention.mask, *queries.shape[:2])
-        inputs = Descriptor(queries, query_start, blocks, replace(attention, mask=intervals), bias, by_rows=True)
+        within_intervals = replace(attention, mask=intervals)
+        inputs = Descriptor(queries, query_start, blocks, within_intervals, bias, first_key=first_key, by_rows=True)
         batches, heads, rows, head_dim, value_dim = inputs.shape
         shape = Shape(queries.itemsize, head_dim, value_dim)
         scratch: int | np.ndarray
@@ -129,8 +131,8 @@ class DiagonalKernel:
             threads = len(threads)
         key_flags = [flags for flags in self._diagonals.flags if masks[flags.number].shape[2] == 1]
         query_flags = [flags for flags in self._diagonals.flags if masks[flags.number].shape[2] > 1]
-        key_records = _packed_flags(key_flags, masks)
-        query_records = _packed_flags(query_flags, masks)
+        key_records = _packed_flags(key_flags, masks, first_key)
+        query_records = _packed_flags(query_flags, masks, first_key)
         row_flops = self._window_keys * (2 * (head_dim + value_dim) + EXP_FLOPS)
         item_rows = self._item_rows(tiling, rows, ceil_div(threads, batches * heads), row_flops)
         call = DiagonalCall.layout.pack(
@@ -175,8 +177,11 @@ def _id_fields(ids: Ids) -> tuple[int, ...]:
     return address, len(ids.table), ids.first, ids.batch_step, ids.head_step
 
 
-def _packed_flags(all_flags: Iterable[KeyFlags], masks: Sequence[np.ndarray]) -> bytes:
-    return b"".join(Flags.layout.pack(*strided(masks[number]), is_inverted) for number, is_inverted in all_flags)
+def _packed_flags(all_flags: Iterable[KeyFlags], masks: Sequence[np.ndarray], first_key: int) -> bytes:
+    return b"".join(
+        Flags.layout.pack(*counted_from_key_0(masks[number], first_key), is_inverted)
+        for number, is_inverted in all_flags
+    )
 
 
 def _packed_ranges(ranges: Iterable[Range]) -> bytes:

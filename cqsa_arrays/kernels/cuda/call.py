@@ -115,6 +115,7 @@ def pack_call(
     fresh: bool,
     numbers: ScoreNumbers | None = None,
     pairs: Any | None = None,
+    pair_start: int = 0,
     mask: Any | None = None,
     mask_start: int = 0,
     mask_rows: int = 0,
@@ -123,9 +124,10 @@ def pack_call(
     """Return the argument, an array of one ``CALL``, for at most ``MAX_PIECES`` blocks of equal strides.
 
     ``seen`` says which keys each row sees: two diagonals, or bounds that were copied to the device.
-    ``pairs`` (batch, heads, rows, all keys) is added to the scores. The booleans ``mask`` have the same axes, from key
-    ``mask_start`` on. ``scale`` multiplies the products; it is 1 if score.cuh scales them with ``numbers``. The kernel
-    sums each ``span_keys`` keys from zero. With ``fresh``, no row has seen a key yet, so ``state`` is not read.
+    ``pairs`` (batch, heads, rows, keys from ``pair_start`` on) is added to the scores. The booleans ``mask`` have the
+    same axes, from key ``mask_start`` on. ``scale`` multiplies the products; it is 1 if score.cuh scales them with
+    ``numbers``. The kernel sums each ``span_keys`` keys from zero. With ``fresh``, no row has seen a key yet, so
+    ``state`` is not read.
 
     If rows share their booleans, ``mask_rows`` is the address of each row's index in ``mask``, as int32.
 
@@ -173,8 +175,7 @@ def pack_call(
         # The field has room for doubles, but the kernel reads it in its own arithmetic type.
         np.frombuffer(entry.constants, numbers.constants.dtype)[: len(numbers.constants)] = numbers.constants
     if pairs is not None:
-        entry.pairs = pairs.data.ptr
-        entry.pair_keys = pairs.shape[3]
+        entry.pairs, entry.pair_keys = counted_from_key_0(pairs, pair_start)
         arrays["pair"] = pairs
     if mask is not None:
         entry.mask = mask.data.ptr
@@ -196,6 +197,14 @@ def pack_call(
     entry.piece_count = len(blocks)
     entry.aligned = aligned
     return np.ndarray(1, CALL, entry)
+
+
+def counted_from_key_0(array: Any, first_key: int) -> tuple[int, int]:
+    """Return the address and the keys of a mask or bias that begins at ``first_key``, for a kernel that counts from 0.
+
+    The kernel reads only the keys of its launch, so nothing before the array.
+    """
+    return (array.data.ptr - first_key * array.itemsize) % 2**64, first_key + array.shape[3]
 
 
 def _address_or_zero(view: Any) -> int:

@@ -146,6 +146,7 @@ class CudaKernel:
         attention: Attention,
         bias: Any | None = None,
         masks: Sequence[Any] = (),
+        first_key: int = 0,
         fresh: bool = False,
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
@@ -157,12 +158,13 @@ class CudaKernel:
         finished rows are written there. A state is then needed only if there are several launches; each layer of the
         mask, or each of its tiles, takes at least one. ``loaded`` is called before the first launch, and makes the
         stream wait for the blocks. ``masks`` are the boolean arrays to which the mask of ``attention`` refers.
+        They and ``bias`` begin at ``first_key``.
         A launch takes at most ``max_keys`` keys, and further launches take the rest.
         """
         if self._mask_scratch is None:  # the kernel itself reads intervals, and a mask that is a single array
             calls, copied = self.calls(
                 queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
-                mask=masks[0] if masks else None, max_keys=max_keys,
+                mask=masks[0] if masks else None, first_key=first_key, max_keys=max_keys,
             )  # fmt: skip
             loaded()
             self._start(calls)
@@ -171,7 +173,7 @@ class CudaKernel:
         loaded()
         batch, heads, row_count, _ = queries.shape
         rows = Range(query_start, query_start + row_count)
-        filler = MaskFiller(self._mask_scratch, attention.mask, batch, heads, masks, origin=(query_start, 0))
+        filler = MaskFiller(self._mask_scratch, attention.mask, batch, heads, masks, origin=(query_start, first_key))
         held = []
         for tiles in filler.strips(rows, [block.tokens for block in blocks]):
             assert state is not None or len(tiles) == 1, "each tile is a launch"
@@ -185,6 +187,7 @@ class CudaKernel:
                     None if state is None else _rows_of_state(state, index),
                     attention=attention,
                     bias=None if bias is None else part_of(bias, index),
+                    first_key=first_key,
                     tile=filler.fill(tile),
                     fresh=fresh and tile is tiles[0],
                     finish=_rows_of_finish(finish, index) if finish and tile is tiles[-1] else None,
@@ -209,6 +212,7 @@ class CudaKernel:
         attention: Attention,
         bias: Any | None = None,
         mask: Any | None = None,
+        first_key: int = 0,
         tile: FilledTile | None = None,
         fresh: bool = False,
         finish: Finish | None = None,
@@ -252,8 +256,9 @@ class CudaKernel:
                 fresh=fresh and number == 1,
                 numbers=numbers,
                 pairs=bias,
+                pair_start=first_key,
                 mask=mask,
-                mask_start=tile.first_key if tile else 0,
+                mask_start=tile.first_key if tile else first_key,
                 mask_rows=tile.mask_rows if tile else 0,
             )
             for number, (layer, share) in enumerate(launches, 1)

@@ -16,7 +16,7 @@ from ...scoring.masking.grid_axes import Axis
 from ...scoring.masking.intervals import Full
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
-from .call import STRIDES
+from .call import STRIDES, counted_from_key_0
 from .score import hook_of
 from .variant import WINDOW, Variant
 
@@ -90,11 +90,11 @@ def window_variant(dtype: str, head_dim: int, value_dim: int, attention: Attenti
     )  # fmt: skip
 
 
-def pack_window(window: WalkedWindow, masks: Sequence[Any]) -> np.ndarray:
+def pack_window(window: WalkedWindow, masks: Sequence[Any], first_key: int = 0) -> np.ndarray:
     """Return the kernel's second argument, an array of one ``WINDOW_RECORD``.
 
     ``masks`` are the device arrays (batch, heads, rows, keys) to which the flags refer. Their keys are contiguous, and
-    axes of length 1 are broadcast.
+    begin at ``first_key``. Axes of length 1 are broadcast.
     """
     argument = np.zeros(1, WINDOW_RECORD)
     record = argument[0]
@@ -109,7 +109,8 @@ def pack_window(window: WalkedWindow, masks: Sequence[Any]) -> np.ndarray:
     for number, flags in enumerate(window.flags):
         array = masks[flags.number]
         strides = tuple(array.strides[axis] if array.shape[axis] > 1 else 0 for axis in range(3))
-        record["flags"][number] = array.data.ptr, strides, array.shape[3], flags.is_inverted
+        address, keys = counted_from_key_0(array, first_key)
+        record["flags"][number] = address, strides, keys, flags.is_inverted
     record["band_count"] = len(window.bands)
     record["flag_count"] = len(window.flags)
     record["first_query"] = grid.first_query

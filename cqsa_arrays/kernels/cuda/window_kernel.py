@@ -50,6 +50,7 @@ class WindowKernel:
         attention: Attention,
         bias: Any | None = None,
         masks: Sequence[Any] = (),
+        first_key: int = 0,
         fresh: bool = False,
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
@@ -66,7 +67,7 @@ class WindowKernel:
             scale = attention.score.scale
         if bias is not None:
             bias = cupy.broadcast_to(bias, (*queries.shape[:3], bias.shape[3]))
-        window = pack_window(self._window, masks)
+        window = pack_window(self._window, masks, first_key)
         loaded()
         for number, share in enumerate(shares, 1):
             call = pack_call(
@@ -81,6 +82,7 @@ class WindowKernel:
                 fresh=fresh and number == 1,
                 numbers=numbers,
                 pairs=bias,
+                pair_start=first_key,
                 may_fold=False,
             )
             self._launch(call, window)

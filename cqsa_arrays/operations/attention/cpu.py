@@ -211,7 +211,7 @@ class DiagonalAttention:
         targets = state["acc"], state["m"], state["l"]
         self._kernel.compute(
             rows["q"], rows.tokens.start, blocks, part.attention, rows.arrays.get("bias"), rows.masks, targets,
-            self._scratch, part.done,
+            self._scratch, part.done, rows.first_key,
         )  # fmt: skip
 
     def close(self) -> None:

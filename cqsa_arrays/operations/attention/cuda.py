@@ -48,8 +48,9 @@ class DeviceAttention(QueuedKernel):
         blocks = [block.key_block for block in part.columns]
         return self._kernel.accumulate(
             rows["q"], rows.tokens.start, blocks, statistics, attention=part.attention,
-            bias=rows.arrays.get("bias"), masks=rows.masks, fresh=state is None or state.fresh,
-            finish=None if out is None else Finish(out, None), loaded=loaded, max_keys=self._max_keys,
+            bias=rows.arrays.get("bias"), masks=rows.masks, first_key=rows.first_key,
+            fresh=state is None or state.fresh, finish=None if out is None else Finish(out, None), loaded=loaded,
+            max_keys=self._max_keys,
         )  # fmt: skip
 
     def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:

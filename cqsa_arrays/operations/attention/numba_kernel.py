@@ -74,13 +74,17 @@ def load(problem: Problem) -> None:
 
 
 class _Head(NamedTuple):
-    """Some ``rows`` of one head, with their ``queries`` in float64 and their rows of the ``masks`` and the ``bias``."""
+    """Some ``rows`` of one head, with their ``queries`` in float64 and their rows of the ``masks`` and the ``bias``.
+
+    Those arrays begin at ``first_key``.
+    """
 
     attention: Attention
     rows: Range
     queries: np.ndarray
     masks: Sequence[np.ndarray]
     bias: np.ndarray | None
+    first_key: int
 
 
 class _Tile(NamedTuple):
@@ -117,6 +121,7 @@ def _accumulate_rows(part: Part, state: State, rows: Range, b: int, h: int, tile
         queries=_float64(part.rows["q"][b, h, row_slice]),
         masks=[part_of(of_head(array), row_slice) for array in part.rows.masks],
         bias=None if bias is None else part_of(of_head(bias), row_slice),
+        first_key=part.rows.first_key,
     )
     key_blocks = (block.key_block for block in part.columns)
     blocks = [KeyBlock(start, of_head(k)[None, None], of_head(v)[None, None]) for start, k, v in key_blocks]
@@ -142,7 +147,8 @@ def _tiles(tile_keys: int, head: _Head, blocks: Sequence[KeyBlock]) -> Iterator[
     bounds = np.stack([layer.bounds(rows) for layer in mask.layers], axis=1)  # the first and stop key of each row
     for block in blocks:
         for keys, _ in live_tiles(block.tokens, runs, tile_keys):
-            visible = _visible(mask, bounds, rows, keys, [part_of(array, _ALL, keys.slice) for array in head.masks])
+            columns = keys.shifted(-head.first_key).slice
+            visible = _visible(mask, bounds, rows, keys, [part_of(array, _ALL, columns) for array in head.masks])
             tile = block.part(keys)
             k = _float64(tile.keys[0, 0])
             base = np.empty(visible.shape)
@@ -150,7 +156,7 @@ def _tiles(tile_keys: int, head: _Head, blocks: Sequence[KeyBlock]) -> Iterator[
                 loops.products(score.scale * head.queries, k, base)
             else:
                 loops.squared_distances(head.queries, k, cast("Distance", score).factors(k.shape[1]), base)
-            bias = None if head.bias is None else part_of(head.bias, _ALL, keys.slice)
+            bias = None if head.bias is None else part_of(head.bias, _ALL, columns)
             sums = partial(_shared_sums, _float64(tile.values[0, 0]))
             yield _Tile(np.arange(keys.start, keys.stop), base, visible, bias, sums)
 
@@ -179,7 +185,7 @@ def _grid_tiles(shape: GridTile, head: _Head, blocks: Sequence[KeyBlock]) -> Ite
         else:
             factors = cast("Distance", score).factors(k.shape[1])
             paired_loops.squared_distances(head.queries, k, factors, indices, visible, base)
-        bias = None if head.bias is None else _entries(head.bias, keys)
+        bias = None if head.bias is None else _entries(head.bias, keys - head.first_key)
         yield _Tile(keys, base, visible, bias, partial(paired_loops.weighted_sums, block.values[0, 0], indices))
 
 
@@ -191,7 +197,7 @@ def _hide_in_window(diagonals: Diagonals, head: _Head, keys: np.ndarray, visible
         edges_passed = np.searchsorted(edges, keys - rows, "right")
         visible &= edges_passed % 2 == 1  # after the start of a band, and before its stop
     for number, is_inverted in diagonals.flags:
-        visible &= _entries(head.masks[number], keys) != is_inverted
+        visible &= _entries(head.masks[number], keys - head.first_key) != is_inverted
     if diagonals.intervals is not None:
         (layer,) = diagonals.intervals.among(1, 1).layers
         low, high = layer.bounds(head.rows)[..., None]
@@ -215,9 +221,9 @@ def _bounds_in_blocks(
                 yield block, bounds.clip(block.tokens.start, block.tokens.stop)
 
 
-def _entries(array: np.ndarray, keys: np.ndarray) -> np.ndarray:
-    """Return the entries of an ``array`` (rows, all keys) at the ``keys`` of each row. Its axes may be broadcast."""
-    return np.take_along_axis(array, np.minimum(keys, array.shape[1] - 1), axis=1)
+def _entries(array: np.ndarray, columns: np.ndarray) -> np.ndarray:
+    """Return the entries of an ``array`` (rows, keys) at the ``columns`` of each row. Its axes may be broadcast."""
+    return np.take_along_axis(array, np.minimum(columns, array.shape[1] - 1), axis=1)
 
 
 class _Totals:

@@ -267,4 +267,4 @@ def _in_whole_items(tokens: Range, block: Range) -> Range:
 
 def _with_results(block: InputBlock, results: State) -> InputBlock:
     arrays = {name: array if array.ndim == 4 else array[..., None] for name, array in results.items()}
-    return InputBlock(block.tokens, {**block.arrays, **arrays})
+    return replace(block, arrays={**block.arrays, **arrays})
