@@ -7,7 +7,7 @@ another machine with a copy of its folder: steps that have ended are left out, a
 A step that fails does not stop the others; --retry runs it again.
 
 The folder has the log and the results of every step, and run.json has their outcomes with commit, GPU and driver. To
-publish a result, copy its file to benchmarks/results. Nothing else may use the GPUs. --directory needs 37 GiB, and up
+publish a result, copy its file to benchmarks/results. Nothing else may use the GPUs. --directory needs 42 GiB, and up
 to 324 GiB for the stage "many". If the disk is slow, give the stages with large files a folder in RAM; their results
 then say so.
 

@@ -154,6 +154,7 @@ STAGES = {
 FURTHER_STAGES = {
     "few_queries": [job_step("few_queries", trial_tokens=4096)],  # "billion" includes it
     "disk": [job_step("disk", trial_tokens=4096)],  # --directory must be on a disk
+    "weights": [job_step("weights", trial_tokens=4096)],
     "fast_paths": [Step("fast_paths", "-m benchmarks.gpu.fast_paths --results {out}", trial=None)],
     "streaming": [
         Step("gpu", "-m benchmarks.gpu.attention --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),

@@ -6,6 +6,8 @@ q = k = v is one dataset of 8 float16 numbers a token. A window of 128 is killed
 queries see all keys. DIR needs 37 bytes a token. Each job begins with its input on the disk, not in the page cache.
 
 With ``--parts 1024 --memory 256MiB``, the data are that many HDF5 files, and only the window is computed.
+With ``--weights --memory 256MiB``, the window runs bare, and then with a weight and a flag for each token. That job is
+killed and resumed. DIR then needs 42 bytes a token.
 """
 
 from __future__ import annotations
@@ -24,11 +26,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import cqsa_arrays as cqsa
+from benchmarks.random_tokens import write_tokens, write_weights
 from benchmarks.report import ROOT, machine, store, table, wait_for_peak_mib
 from cqsa_arrays.durable import status
 from cqsa_arrays.storage import InputSpec, make_inputs
 
 TOKEN_BYTES = 37
+WEIGHT_BYTES = 5
+WEIGHTS = "--bias weights.h5:/weights --mask weights.h5:/flags"
+COMPILING_TOKENS = 1 << 19  # a job of these has the kernels of a long one
 KILL_AT_SHARE = 0.25
 STOPPED_EXIT_CODE = 3
 
@@ -51,6 +57,7 @@ def run(command: str, kill_when: Callable[[], bool] | None = None, *, may_stop: 
 
 def drop_from_cache(path: str) -> None:
     with open(path, "rb") as file:
+        os.fsync(file.fileno())  # pages that are not written yet would stay
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
@@ -100,19 +107,39 @@ def rows_of_parts(tokens: int, memory: str, parts: int) -> Iterator[dict[str, ob
     yield run("verify window.h5")
 
 
+def rows_of_weights(tokens: int, memory: str) -> Iterator[dict[str, object]]:
+    window = f"--window 127,0 --device cpu --memory {memory}"
+    write_tokens("tiny.h5", COMPILING_TOKENS)
+    write_weights("weights.h5", COMPILING_TOKENS)
+    run(f"attend tiny.h5 -o warm.h5 {window}")
+    run(f"attend tiny.h5 -o warm.h5 {window} {WEIGHTS} --overwrite")
+    write_tokens("x.h5", tokens)
+    write_weights("weights.h5", tokens)
+    drop_from_cache("x.h5")
+    yield run(f"attend x.h5 -o bare.h5 {window}")
+    os.remove("bare.h5")
+    drop_from_cache("x.h5")
+    drop_from_cache("weights.h5")
+    yield run(f"attend x.h5 -o window.h5 {window} {WEIGHTS}", has_committed)
+    yield run("resume window.h5")
+    yield run("verify window.h5")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tokens", type=int, default=1 << 30, help="enough for a job of some seconds")
     parser.add_argument("--memory", default="1GiB")
     parser.add_argument("--parts", type=int, help="number of files (default: one, for both jobs)")
+    parser.add_argument("--weights", action="store_true", help="a window with a weight and a flag for each token")
     parser.add_argument("--directory", type=Path, default=".", help="for the files (default: the current one)")
     parser.add_argument("--keep-input", action="store_true", help="as DIR/x.h5")
     parser.add_argument("--json", metavar="PATH", type=os.path.abspath)
     arguments = parser.parse_args()
     directory = arguments.directory.resolve()
     directory.mkdir(parents=True, exist_ok=True)
-    if shutil.disk_usage(directory).free < TOKEN_BYTES * arguments.tokens:
-        parser.error(f"--directory needs {TOKEN_BYTES * arguments.tokens / 2**30:.1f} GiB")
+    needed_bytes = (TOKEN_BYTES + WEIGHT_BYTES * arguments.weights) * arguments.tokens
+    if shutil.disk_usage(directory).free < needed_bytes:
+        parser.error(f"--directory needs {needed_bytes / 2**30:.1f} GiB")
     if arguments.keep_input and (directory / "x.h5").exists():
         parser.error(f"{directory / 'x.h5'} exists")
     with tempfile.TemporaryDirectory(dir=directory) as folder:
@@ -120,6 +147,8 @@ def main() -> None:
         try:
             if arguments.parts:
                 results = table(rows_of_parts(arguments.tokens, arguments.memory, arguments.parts))
+            elif arguments.weights:
+                results = table(rows_of_weights(arguments.tokens, arguments.memory))
             else:
                 results = table(rows(arguments.tokens, arguments.memory))
         finally:

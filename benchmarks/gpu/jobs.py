@@ -1,6 +1,6 @@
 """Finish and verify the main jobs on a GPU, by the commands that a user types.
 
-    python -m benchmarks.gpu.jobs --directory DIR [--only few_queries billion voxels dense disk] [--results DIR]
+    python -m benchmarks.gpu.jobs --directory DIR [--only few_queries billion voxels dense disk weights] [--results DIR]
 
 dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It is killed after a commit and
 resumed, then runs unbroken, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
@@ -14,8 +14,10 @@ few_queries: 16 queries against the 2^30 keys of "billion", on the GPU and on al
 one input file.
 disk: the unbroken job of "billion" and its baseline, each with the input evicted from the page cache. DIR must be on a
 disk.
+weights: the unbroken job of "billion" in 1 GiB of RAM too: bare, with a weight and a flag for each token, and with
+segments of 1024 tokens. Each is verified.
 
-DIR needs 37 GiB. Other inputs are in the page cache if RAM allows it. The result names the file system of DIR, which
+DIR needs 42 GiB. Other inputs are in the page cache if RAM allows it. The result names the file system of DIR, which
 may be in RAM, such as /dev/shm.
 """
 
@@ -36,9 +38,9 @@ import h5py
 import numpy as np
 
 import cqsa_arrays as cqsa
-from benchmarks.cpu.billion import drop_from_cache, has_committed, run
+from benchmarks.cpu.billion import WEIGHTS, drop_from_cache, has_committed, run
 from benchmarks.cpu.billion_voxels import DENOISING, PATCH, RADIUS, write_scan
-from benchmarks.gpu.random_tokens import HEAD_DIM, write_tokens
+from benchmarks.random_tokens import HEAD_DIM, write_ids, write_tokens, write_weights
 from benchmarks.report import ROOT, machine, store, table
 from cqsa_arrays.durable import status
 from cqsa_arrays.system.devices import describe_gpu
@@ -50,6 +52,7 @@ WINDOW = "--window 127,0"
 TOKEN_FORMAT = f"--head-dim {HEAD_DIM} --dtype float16 --layout nd --shared"
 # Each job runs in a folder of its own. This file lies beside these folders, so that a later job finds it.
 TOKENS_FILE = "../x.h5"
+COMPILING_TOKENS = 16384
 COPY_BYTES = 4 << 20
 # A shorter job is only a trial. It needs more chunks and commits than it would get, or it could not be killed.
 MIN_TIMED_TOKENS = 1 << 22
@@ -72,7 +75,7 @@ def dense(tokens: int) -> Iterator[dict[str, object]]:
     is_trial = tokens < MIN_TIMED_TOKENS
     shape = "--heads 1 --head-dim 64 --dtype float16"
     job = f"--causal --cover cqs {GPU}" + " --chunks 7" * is_trial
-    run(f"make tiny.h5 --tokens {min(tokens, 16384)} {shape}")
+    run(f"make tiny.h5 --tokens {min(tokens, COMPILING_TOKENS)} {shape}")
     run(f"attend tiny.h5 -o warm.h5 {job}")  # compiles
     run(f"make qkv.h5 --tokens {tokens} {shape}")
     interval = "0s" if is_trial else "10s"
@@ -110,7 +113,7 @@ def read_and_write(source: str, written_bytes: int) -> dict[str, object]:
 
 
 def compile_kernels(job: str, tokens: int) -> None:
-    run(f"make tiny.h5 --tokens {min(tokens, 16384)} {TOKEN_FORMAT}")
+    run(f"make tiny.h5 --tokens {min(tokens, COMPILING_TOKENS)} {TOKEN_FORMAT}")
     run(f"attend tiny.h5 -o warm.h5 {job}")
     os.remove("tiny.h5")
     os.remove("warm.h5")
@@ -153,6 +156,27 @@ def disk(tokens: int) -> Iterator[dict[str, object]]:
     os.remove("out.h5")
     drop_from_cache(TOKENS_FILE)
     yield read_and_write(TOKENS_FILE, output_bytes)
+
+
+def weights(tokens: int) -> Iterator[dict[str, object]]:
+    def verified(out: str, flags: str) -> Iterator[dict[str, object]]:
+        yield run(f"attend {TOKENS_FILE} -o {out} {flags}")
+        yield run(f"verify {out}")
+        os.remove(out)
+
+    job = f"{WINDOW} {GPU} --host-memory 1GiB"
+    compile_kernels(job, tokens)
+    yield from provide_tokens(tokens)
+    yield from verified("bare.h5", job)
+    variants = (
+        ("weighted.h5", WEIGHTS, partial(write_weights, "weights.h5")),
+        ("segmented.h5", "--segments weights.h5:/ids", partial(write_ids, "weights.h5")),
+    )
+    for out, flags, write_vectors in variants:
+        write_vectors(min(tokens, COMPILING_TOKENS))
+        compile_kernels(f"{job} {flags}", tokens)
+        write_vectors(tokens)
+        yield from verified(out, f"{job} {flags}")
 
 
 def compare_slab(length: int) -> dict[str, object]:
@@ -216,6 +240,7 @@ def main() -> None:
         "voxels": (voxels, 1 << 30),
         "dense": (dense, 1 << 24),
         "disk": (disk, 1 << 30),
+        "weights": (weights, 1 << 30),
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=jobs, default=list(jobs))

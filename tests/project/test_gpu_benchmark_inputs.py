@@ -36,7 +36,7 @@ def test_a_drawn_call_keeps_its_number(number, description):
 
 @needs_posix("sched_getaffinity, by which the benchmarks count the cores")
 def test_random_tokens_are_normal_and_distinct_and_stored_as_make_stores_them(tmp_path, monkeypatch):
-    random_tokens = import_module("benchmarks.gpu.random_tokens")
+    random_tokens = import_module("benchmarks.random_tokens")
     monkeypatch.setattr(random_tokens, "BLOCK_TOKENS", 1024)
     tokens = 10_001
     random_tokens.write_tokens(tmp_path / "x.h5", tokens)
