@@ -190,6 +190,14 @@ class VisibleKeys:
                 overlaps = self._overlaps(tokens)
                 yield np.arange(tokens.start, tokens.stop), np.flatnonzero(overlaps.any(axis=0)), int(overlaps.sum())
 
+    def inner_ends(self) -> int:
+        """Count the ends of the rows' intervals that lie inside a run. A block there has keys that a row hides."""
+        starts, stops = self.intervals
+        ends = self.intervals[:, starts < stops]
+        runs_begun = np.searchsorted([run.start for run in self.runs], ends, side="left")
+        runs_ended = np.searchsorted([run.stop for run in self.runs], ends, side="right")
+        return int((runs_begun > runs_ended).sum())
+
     def _boxes(self, block_tokens: int) -> Iterator[tuple[np.ndarray, np.ndarray, int]]:
         for row in np.flatnonzero(self.key_counts).tolist():
             lines = (Range(*line) for line in self.intervals[:, :, row].T.tolist())

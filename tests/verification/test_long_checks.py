@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.masks import checked_mask
 from cqsa_arrays.cli import main
 from cqsa_arrays.engine import progress
 from cqsa_arrays.kernels.numba import loops
@@ -177,6 +178,39 @@ def test_each_row_of_a_window_reads_only_its_keys(window_output, monkeypatch):
 
     # Keys twice, values, the query, the output and its log-sum-exp. The samples that identify the inputs cancel.
     assert bytes_read(12) - bytes_read(2) == 10 * ((3 * 128 + 2) * 16 + 4)
+
+
+def scored_blocks(mask, monkeypatch):
+    """Run a long check of 64 rows against 2^17 keys. Return the rows and keys of each product in both sweeps."""
+    shapes = []
+    base = NumbaSums.base
+
+    def counted(self, score, queries, keys):
+        shapes.append((queries.shape[1], len(keys)))
+        return base(self, score, queries, keys)
+
+    monkeypatch.setattr(NumbaSums, "base", counted)
+    monkeypatch.setattr(reference, "LONG_PAIRS", 0)
+    x = Blocks(np.broadcast_to(np.zeros(128), (1, 1, 1 << 17, 128)))
+    rows = np.arange(1, 65) * 2048 - 1
+    reference.reference_rows(x, x, x, rows, attention=Attention(mask, PRODUCT))
+    return np.array(shapes).T
+
+
+@pytest.mark.parametrize("as_condition", [False, True], ids=["intervals", "condition"])
+def test_a_sliding_window_scores_few_hidden_pairs(as_condition, monkeypatch):
+    mask = cqsa.window(4095, 0)
+    if as_condition:
+        mask = checked_mask(lambda query, key: (query - key) // 4096 == 0)
+    rows, keys = scored_blocks(mask, monkeypatch)
+    visible_pairs = 2048 + 63 * 4096
+    assert visible_pairs <= rows @ keys / 2 <= 2 * visible_pairs
+
+
+@pytest.mark.parametrize("mask", [Full(), Causal(0)], ids=["full", "causal"])
+def test_a_dense_check_takes_long_blocks(mask, monkeypatch):
+    _, keys = scored_blocks(mask, monkeypatch)
+    assert set(keys) == {16_384}
 
 
 def test_progress_is_shown_by_the_command_and_on_request(window_output, monkeypatch, capsys):

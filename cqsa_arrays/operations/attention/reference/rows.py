@@ -22,7 +22,8 @@ import numpy as np
 from ....planner import Group
 from ....planner.sample import Expected, HeadChoice, Sample
 from ....scoring.attention import Attention
-from ....scoring.masking.base import joined
+from ....scoring.masking.base import Mask, joined
+from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....scoring.scores.score import Score
 from ....storage.pair_arrays import MAX_KEPT_ELEMENTS, PairArray
@@ -63,6 +64,10 @@ _BLOCK_TOKENS = 4096
 _LONG_BLOCK_TOKENS = 1 << 15
 _BLOCK_ELEMENTS = 1 << 22
 _BLOCK_PAIRS = 1 << 22
+# A row is multiplied with each whole block of which it sees a key. If that would add more than this share to the
+# visible pairs, as in a sliding window, blocks have fewer elements.
+_MAX_HIDDEN_SHARE = 1 / 8
+_MASKED_BLOCK_ELEMENTS = 1 << 20
 
 LONG_PAIRS = 1 << 24
 """Checks of at least this many pairs are worth starting threads for."""
@@ -281,7 +286,7 @@ def reference_rows(
         threads = 1
         uses_loops = type(steps) is not BlockSums
         if uses_loops and pairs >= LONG_PAIRS:
-            tokens, threads = _long_blocks(seen, len(heads), dims)
+            tokens, threads = _long_blocks(seen, attention.mask, len(heads), dims)
         target = (batch_place, places.slice, part.slice)
         results = HeadReference(
             queries=queries, batch=b, heads=heads, value_dim=v.shape[3],
@@ -345,9 +350,12 @@ def _steps(score: Score, products: int, compiles_bounds: bool) -> BlockSums:
     return steps
 
 
-def _long_blocks(seen: VisibleKeys, heads: int, dims: int) -> tuple[int, int]:
+def _long_blocks(seen: VisibleKeys, mask: Mask, heads: int, dims: int) -> tuple[int, int]:
     """Return the keys in a block and the number of threads. A key and its value have ``dims`` elements."""
     tokens = min(_LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS // dims, _BLOCK_PAIRS // (heads * len(seen.rows)))
+    hidden_pairs = seen.inner_ends() * tokens // 2  # half a block for each end, on average
+    if isinstance(mask, Condition) or hidden_pairs > _MAX_HIDDEN_SHARE * seen.pairs:  # a condition may hide any keys
+        tokens = min(tokens, _MASKED_BLOCK_ELEMENTS // dims)
     tokens = min(max(1, tokens // _BLOCK_TOKENS) * _BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
     if max(map(len, seen.runs), default=0) < _BLOCK_TOKENS // 4:  # such blocks spend their time in Python
         return tokens, 1
