@@ -102,14 +102,17 @@ def _device_by_work(first: Pass) -> Placement:
         reason = "a GPU would give this result the accuracy of 16 bits"
     if reason:
         return Placement("cpu", reason, gpu_would_not_pay=True)
+    is_slow_on_cpu = OnGpu.of(reduction).is_slow_on_cpu  # slower than its plan estimates
+    options = first.request.options
+    if options.durable and options.lanes > 1 and not is_slow_on_cpu:
+        return Placement("cpu", "the workers of this job may have no GPU", gpu_would_not_pay=True)
+
+    # This comes last, because it starts CUDA, which processes that are forked later cannot use.
     gpu = devices.resolve_device("auto", None)
     if gpu is None:
         return Placement("cpu")
-    if OnGpu.of(reduction).is_slow_on_cpu:  # slower than its plan estimates
+    if is_slow_on_cpu:
         return Placement("auto", cpu_may_take_over=True)
-    options = first.request.options
-    if options.durable and options.lanes > 1:
-        return Placement("cpu", "the workers of this job may have no GPU", gpu_would_not_pay=True)
     return _faster_device(first, problem, gpu)
 
 

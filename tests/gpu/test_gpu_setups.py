@@ -40,11 +40,14 @@ def test_small_calls_and_those_bound_by_copies_stay_on_the_cpu_and_do_not_start_
         ):
             np.testing.assert_equal(operation(*arrays, **keywords), operation(*arrays, **keywords, device="cpu"))
         print(cqsa.plan(x, x, x), cqsa.plan(x[0, :1], keys, keys))
+        lanes = cqsa.Options(durable=True, lanes=2)
+        print(cqsa.plan(x[0, :48, :3], keys[:, :3], keys[:, :3], out="lanes.h5", options=lanes))
         devices.cupy_obstacle = usual
         print(cqsa.plan(large, large, large))
     """)
     assert "the CPU: a GPU pays from 2e+09 operations on, and this call has 5.2e+05" in text
     assert "the CPU: a GPU pays from 32 operations for each copied byte on, and this call has 0.62" in text
+    assert "the CPU: the workers of this job may have no GPU" in text
     assert text.count(" on cuda:0") == 1
 
 
