@@ -1,26 +1,22 @@
 """Attention on one GPU: kernels and whole jobs, ours beside the peers that are installed, measured in one run.
 
-    python -m benchmarks.gpu.attention [--only kernels host file rivals] [--results benchmarks/results]
+    python -m benchmarks.gpu.attention [--only kernels host rivals] [--results benchmarks/results]
 
-Kernels work on arrays that lie on the device, whole jobs on arrays of the host or an HDF5 file under a budget. Rates
+Kernels work on arrays that lie on the device, whole jobs on arrays of the host under a budget. Rates
 are 4 H N^2 D floating-point operations (half of it for causal) over the median time. Peers need PyTorch.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import chain
-from pathlib import Path
 from statistics import median
 
 import cupy
-import h5py
 import numpy as np
 
 import cqsa_arrays as cqsa
@@ -213,95 +209,25 @@ def rival_rows(tokens: int) -> Iterator[dict[str, object]]:
         }  # fmt: skip
 
 
-def drop_from_cache(path: Path) -> None:
-    with open(path, "rb") as file:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def disk_rates(path: Path, size_bytes: int) -> tuple[float, float]:
-    """Bytes a second: reading ``path`` cold, and writing and syncing as much beside it."""
-    drop_from_cache(path)
-    block = bytearray(min(size_bytes, 16 << 20))
-    start, done = time.perf_counter(), 0
-    with open(path, "rb", buffering=0) as file:
-        while (count := file.readinto(block)) and done < size_bytes:
-            done += count
-    read = done / (time.perf_counter() - start)
-    start, beside = time.perf_counter(), path.with_suffix(".rate")
-    with open(beside, "wb", buffering=0) as file:
-        for _ in range(size_bytes // len(block)):
-            file.write(block)
-        os.fsync(file.fileno())
-    written = size_bytes // len(block) * len(block) / (time.perf_counter() - start)
-    beside.unlink()
-    return read, written
-
-
-def file_rows(tokens: int, dim: int, dtype: str, budget: str, directory: str, repeats: int) -> Iterator[dict]:
-    """From a cold file to a new one, beside the kernel and the rates of the disk: all of them in turn."""
-    path, out = Path(directory) / "qkv.h5", Path(directory) / "out.h5"
-    out.unlink(missing_ok=True)
-    operands = arrays(tokens, dim, dtype)
-    with h5py.File(path, "w") as file:
-        for name, array in zip("qkv", operands, strict=True):
-            file.create_dataset(name, data=array)
-    os.sync()
-    kernel_s, _ = resident_run(operands)
-    del operands
-    cupy.get_default_memory_pool().free_all_blocks()
-    size = path.stat().st_size
-    sources = [f"{path}:/{name}" for name in "qkv"]
-    for cover in ("auto", "cqs", "rectangular"):
-        call = {"causal": True, "memory": budget, "device": "cuda:0", "out": out, "options": cqsa.Options(cover=cover)}
-        plan = cqsa.plan(*sources, **call)
-        with device_peak() as peak:  # apart, for it disturbs
-            cqsa.attention(*sources, **call)
-        written, error = out.stat().st_size, cqsa.verify(out, rows=32).frobenius
-        found = []
-        for _ in range(repeats):
-            out.unlink()  # or its blocks would be given back while the new file gets its name
-            rates = disk_rates(path, min(size, 2 << 30))
-            drop_from_cache(path)
-            start = time.perf_counter()
-            cqsa.attention(*sources, **call)
-            found.append((time.perf_counter() - start, *rates))
-        elapsed, read, write = (median(column) for column in zip(*found, strict=True))
-        out.unlink()
-        disk_s = size / read + written / write
-        yield {
-            "N": tokens, "dtype": dtype, "D": dim, "budget": budget, "cover": f"{cover}: {plan.cover_name}",
-            "parts": f"{plan.chosen.query_parts} x {plan.chosen.key_parts}", "s": round(elapsed, 3),
-            "kernel s": round(kernel_s, 3), "disk s": round(disk_s, 3),
-            "read GB/s": round(read / 1e9, 2), "write GB/s": round(write / 1e9, 2),
-            "ratio": round(elapsed / max(kernel_s, disk_s), 3), "asked": 1.15,
-            "peak MiB": round(peak["bytes"] / 2**20, 1), "error": error,
-        }  # fmt: skip
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="*", default=["kernels", "host", "file", "rivals"])
+    parser.add_argument("--only", nargs="*", default=["kernels", "host", "rivals"])
     parser.add_argument("--tokens", type=int, default=1 << 20, help="of the whole jobs, and at most of the kernels")
     parser.add_argument("--repeats", type=int, default=3, help="of which the median is taken")
     parser.add_argument("--budgets", nargs="*", default=["4GiB", "1GiB"])
-    parser.add_argument("--directory", help="for the file; a qkv.h5 there is used (default: temporary)")
     parser.add_argument("--results", default="benchmarks/results", help="folder for gpu_kernels.json and so on")
     arguments = parser.parse_args()
     gpu = cupy.cuda.runtime.getDeviceProperties(0)["name"].decode()
-    with tempfile.TemporaryDirectory() as temporary:
-        directory = arguments.directory or temporary
-        sections = {
-            "kernels": lambda: kernel_rows(arguments.tokens, arguments.repeats),
-            "host": lambda: host_rows(arguments.tokens, 64, "float16", arguments.budgets, arguments.repeats),
-            "rivals": lambda: rival_rows(arguments.tokens),
-            "file": lambda: file_rows(
-                arguments.tokens, 64, "float16", arguments.budgets[0], directory, arguments.repeats
-            ),
-        }
-        for name in arguments.only:
-            path, where = f"{arguments.results}/gpu_{name}.json", {"machine": machine(), "gpu": gpu, "heads": HEADS}
-            table(sections[name](), keep=lambda rows: store(path, {**where, "rows": rows}))  # noqa: B023
-            print(f"stored in {path}")
+    sections = {
+        "kernels": lambda: kernel_rows(arguments.tokens, arguments.repeats),
+        "host": lambda: host_rows(arguments.tokens, 64, "float16", arguments.budgets, arguments.repeats),
+        "rivals": lambda: rival_rows(arguments.tokens),
+    }
+    where = {"machine": machine(), "gpu": gpu, "heads": HEADS}
+    for name in arguments.only:
+        path = f"{arguments.results}/gpu_{name}.json"
+        table(sections[name](), keep=lambda rows: store(path, {**where, "rows": rows}))  # noqa: B023
+        print(f"stored in {path}")
 
 
 if __name__ == "__main__":
