@@ -58,11 +58,7 @@ for cover in ("cqs", "rectangular"):
     plan_file.write_bytes(subprocess.check_output(command))
     plot_file(plan_file, plan_file.with_suffix(".png"))
 
-sys.path += [str(HERE), str(HERE.parent)]
-from benchmarks.gpu import simulated_cluster  # noqa: E402
-
-RESULTS = HERE.parent / "benchmarks" / "results"
-simulated_cluster.draw(HERE / "_generated" / "scaling.svg", RESULTS / "scaling.json")
+sys.path.append(str(HERE))
 
 extensions = [
     "api_pages",

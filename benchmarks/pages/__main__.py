@@ -44,11 +44,9 @@ PARTS = {
     "faults": file_tables.faults,
     "gpu_billion": gpu_tables.billion,
     "gpu_dense_job": gpu_tables.dense_job,
-    "gpu_streaming": gpu_tables.streaming,
     "gpu_whole_calls": gpu_tables.whole_calls,
     "many_gpus": gpu_tables.many_gpus,
     "memory_caption": partial(caption, "memory"),
-    "scaling_caption": partial(caption, "scaling", "gpu_kernels"),
 }
 
 

@@ -164,19 +164,6 @@ def billion() -> str:
     return table(("Job", "Time", "On 16 cores", "Killed once and resumed", "Time of `cqsa verify`", "Peak RAM"), rows)
 
 
-def streaming() -> str:
-    host = find("gpu_host", budget="1GiB", cover="auto: cqs")
-    rows = [Row("gpu_host", "cqsa_arrays, budget 1 GiB", duration(host["s"]), f"{host['peak MiB']:.0f} MiB")]
-    rivals = {
-        "stream_cqsa, c = 31, adds up on the GPU": "`stream_cqsa` 2.2.3, 31 chunks",
-        "tiles of 65536 by FlashAttention-3": "A loop over FlashAttention-3, 65,536 tokens a call, bfloat16",
-    }
-    for name, label in rivals.items():
-        found = find("gpu_rivals", what=name)
-        rows.append(Row("gpu_rivals", label, duration(found["s"]), f"{found['device MiB']} MiB"))
-    return table(("Program", "Time", "Peak GPU memory"), rows)
-
-
 def many_gpus() -> str:
     """Return all tables that have been stored for several GPUs."""
     results = (f"many_{part}_cuda" for part in ("scaling", "sharing", "long"))

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from benchmarks.pages.stored import hardware, is_like_reference, is_older, load
+from benchmarks.pages.stored import hardware, is_like_reference, load
 
-OLDER = "†"
-QUANTITY = re.compile(r"-|\d[\d.,e-]*( \S+)?( †)?")
+QUANTITY = re.compile(r"-|\d[\d.,e-]*( \S+)?")
 SECONDS_PER_UNIT = {"years": 365.25 * 86400, "days": 86400, "h": 3600, "min": 60, "s": 1, "ms": 1e-3}
 LEAST_SECONDS = {"years": 730 * 86400, "days": 2 * 86400, "h": 2 * 3600, "min": 120, "s": 1}
 # Targets and diagnostics, which stay in the stored results.
@@ -64,14 +63,13 @@ def origin(result: str) -> str:
         return "Measured with"
     stored = load(result)
     place = ", with all files in RAM" if stored.get("file_system") == "tmpfs" else ""
-    words = f"Commit {stored['commit']}, measured {stored['date']} on {hardware(result)}{place}"
-    return f"{OLDER} {words}" if is_older(result) else words
+    return f"Commit {stored['commit']}, measured {stored['date']} on {hardware(result)}{place}"
 
 
 def caption(*results: str) -> str:
     """Return the commands that measure some results, with a line for each origin."""
     commands: dict[str, list[str]] = {}
-    for result in sorted(results, key=is_older):
+    for result in results:
         command = load(result)["command"]
         commands.setdefault(origin(result), []).append(f"`{command}`")
     lines = [f"{words}: {', '.join(dict.fromkeys(texts))}" for words, texts in commands.items()]
@@ -79,13 +77,9 @@ def caption(*results: str) -> str:
 
 
 def table(headings: Sequence[str], rows: Iterable[Row]) -> str:
-    """Return a table with a caption. Each row that comes from an older result is marked."""
+    """Return a table with a caption."""
     rows = list(rows)
-    lines = []
-    for row in rows:
-        label, *figures = row.cells
-        lines.append([f"{cell(label)} {OLDER}" if is_older(row.result) else label, *figures])
-    return f"{grid(headings, lines)}\n\n{caption(*(row.result for row in rows))}"
+    return f"{grid(headings, (row.cells for row in rows))}\n\n{caption(*(row.result for row in rows))}"
 
 
 def stored_table(result: str) -> str:

@@ -45,13 +45,6 @@ def hardware(result: str) -> str:
     return f"{machine['cores']} cores of {model} ({vectors})"
 
 
-def is_older(result: str) -> bool:
-    """Whether a result was measured on an earlier day than the reference, and on another commit."""
-    stored = load(result)
-    reference = load(REFERENCE)
-    return stored["commit"] != reference["commit"] and stored["date"] < reference["date"]
-
-
 def is_like_reference(result: str) -> bool:
     """Whether a result has the commit and the hardware that the page states at its top."""
     return load(result)["commit"] == load(REFERENCE)["commit"] and hardware(result) == hardware(REFERENCE)

@@ -46,7 +46,6 @@ def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(markup
     monkeypatch.setattr(sys, "orig_argv", words)
     monkeypatch.setattr(report, "commit", lambda: "def5678")
     stored = import_module("benchmarks.pages.stored")
-    store(stored.REFERENCE, date="2000-01-01")
     report.store(tmp_path / "new.json", {"gpu": "NVIDIA A100", "rows": [{"N": 8, "ratio": 1.5, "asked": 2}]})
     date = stored.load("new")["date"]
     assert markup.stored_table("new") == (
@@ -55,13 +54,13 @@ def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(markup
     )
 
 
-def test_only_older_rows_are_marked(markup, store):
+def test_a_caption_names_each_commit_but_that_of_the_page(markup, store):
     store("old", commit="0000000", date="2026-05-31")
     store("new")
     assert markup.table(["Task"], [markup.Row("old", "first"), markup.Row("new", "second")]) == (
-        "| Task |\n| --- |\n| first † |\n| second |\n\n"
-        "<small>Measured with: `run new`<br>"
-        "† Commit 0000000, measured 2026-05-31 on 2 cores of Intel Xeon (AVX-512): `run old`</small>"
+        "| Task |\n| --- |\n| first |\n| second |\n\n"
+        "<small>Commit 0000000, measured 2026-05-31 on 2 cores of Intel Xeon (AVX-512): `run old`<br>"
+        "Measured with: `run new`</small>"
     )
 
 
