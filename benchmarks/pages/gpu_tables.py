@@ -115,7 +115,8 @@ def dense_job() -> str:
         "`cqsa verify` of the resumed job": job.verify_s,
     }
     rows = [Row("gpu_dense", label, duration(seconds)) for label, seconds in times.items()]
-    return f"{table(('Job', 'Time'), rows)}\n\nThe process of the first job took {job.peak_mib / 1024:.1f} GiB of RAM."
+    peak = f"The process of the first job took at most {job.peak_mib / 1024:.1f} GiB of RAM."
+    return f"{table(('Job', 'Time'), rows)}\n\n{peak}"
 
 
 def read_linear_job(result: str) -> LinearJob:

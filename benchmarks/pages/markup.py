@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from benchmarks.pages.stored import hardware, is_like_reference, load
+from benchmarks.pages.stored import hardware, is_like_reference, load, processor
 
 QUANTITY = re.compile(r"-|\d[\d.,e-]*( \S+)?")
 SECONDS_PER_UNIT = {"years": 365.25 * 86400, "days": 86400, "h": 3600, "min": 60, "s": 1, "ms": 1e-3}
@@ -62,8 +62,9 @@ def origin(result: str) -> str:
     if is_like_reference(result):
         return "Measured with"
     stored = load(result)
+    host = f" and {processor(result)}" if "gpu" in stored else ""
     place = ", with all files in RAM" if stored.get("file_system") == "tmpfs" else ""
-    return f"Commit {stored['commit']}, measured {stored['date']} on {hardware(result)}{place}"
+    return f"Commit {stored['commit']}, measured {stored['date']} on {hardware(result)}{host}{place}"
 
 
 def caption(*results: str) -> str:

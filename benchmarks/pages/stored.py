@@ -38,7 +38,12 @@ def hardware(result: str) -> str:
     stored = load(result)
     if "gpu" in stored:
         return " ".join(stored["gpu"].split()[:2])
-    machine = stored["machine"]
+    return processor(result)
+
+
+def processor(result: str) -> str:
+    """Return the cores, the model and the vector instructions of a result's CPU."""
+    machine = load(result)["machine"]
     model, _, vectors = machine["processor"].rpartition(", ")
     model = re.sub(r"\(R\)| Processor| @.*", "", model)
     vectors = {"avx2": "AVX2", "avx512f": "AVX-512"}.get(vectors, vectors)

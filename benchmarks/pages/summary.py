@@ -13,7 +13,7 @@ from benchmarks.pages.gpu_tables import (
     worst_speed,
 )
 from benchmarks.pages.markup import Row, duration, grid, speed, table
-from benchmarks.pages.stored import REFERENCE, find, hardware, load
+from benchmarks.pages.stored import REFERENCE, find, hardware, load, processor
 
 DIM = 64
 VOXELS_JOB = "Denoising 1024³ voxels from HDF5, patches of 3³ in a window of 7³"
@@ -57,6 +57,8 @@ def headline_row(result: str, task: str, time: str, comparison: str) -> tuple[st
     stored = load(result)
     machine = stored["machine"]
     device = hardware(result).removeprefix("NVIDIA ") if "gpu" in stored else f"{machine['cores']} cores"
+    if "gpu" in stored and "file_system" in stored:  # the time of a job on files depends on the host
+        device += f", {processor(result)}"
     if stored.get("file_system") == "tmpfs":
         task += "; files in RAM"
     return task, device, time, comparison
@@ -77,7 +79,7 @@ def headline() -> str:
         headline_row(
             "gpu_dense",
             "Causal attention by CQS Divide, 16.8 million tokens (float16, 6 GiB of HDF5), "
-            f"in 1 GiB of GPU memory and {gpu.peak_mib / 1024:.1f} GiB of RAM",
+            f"in 1 GiB of GPU memory and at most {gpu.peak_mib / 1024:.1f} GiB of RAM",
             duration(gpu.streamed_s),
             f"all arrays on the GPU: {duration(gpu.resident_s)}",
         ),

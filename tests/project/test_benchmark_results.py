@@ -46,11 +46,13 @@ def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(markup
     monkeypatch.setattr(sys, "orig_argv", words)
     monkeypatch.setattr(report, "commit", lambda: "def5678")
     stored = import_module("benchmarks.pages.stored")
-    report.store(tmp_path / "new.json", {"gpu": "NVIDIA A100", "rows": [{"N": 8, "ratio": 1.5, "asked": 2}]})
+    rows = [{"N": 8, "ratio": 1.5, "asked": 2}]
+    report.store(tmp_path / "new.json", {"gpu": "NVIDIA A100", "machine": MACHINE, "rows": rows})
     date = stored.load("new")["date"]
     assert markup.stored_table("new") == (
         "| N | ratio |\n| ---: | ---: |\n| 8 | 1.5 |\n\n"
-        f"<small>Commit def5678, measured {date} on NVIDIA A100: `python -m benchmarks.cpu.masks --tokens 8`</small>"
+        f"<small>Commit def5678, measured {date} on NVIDIA A100 and 2 cores of Intel Xeon (AVX-512): "
+        "`python -m benchmarks.cpu.masks --tokens 8`</small>"
     )
 
 
