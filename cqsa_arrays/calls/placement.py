@@ -40,7 +40,8 @@ class Placement(NamedTuple):
     """The ``device`` of all passes of a call. If "auto" has become "cpu", the plan shows the ``reason`` to the user.
 
     ``gpu_would_not_pay`` says that the CPU was only preferred, so the call may still use a GPU.
-    ``cpu_may_take_over`` says that the call returns to the CPU if no plan for the GPU fits its budgets.
+    ``cpu_may_take_over`` says that the call returns to the CPU if no plan for the GPU fits its budgets, or if the
+    system refuses the means to copy to it.
     """
 
     device: Any

@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from ..durable import Ended, Share, Stop
 from ..durable.records.call_record import is_unfinished
+from ..durable.status import call_status
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
 from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
@@ -25,7 +27,9 @@ from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.writing.output import require_output_space
 from ..storage.writing.partfile import PART_SUFFIX, remove_leftover, warn_of_image_name
 from ..storage.writing.target_sink import target_sink
-from ..system.errors import DeviceMemoryError, StorageError
+from ..system.devices import warn_of_cpu
+from ..system.errors import ArgumentError, BudgetError, CopyThreadError, DeviceMemoryError, PageLockError, StorageError
+from ..system.gpu_health import NO_COPY_THREADS, NO_PAGE_LOCKING
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import recorded
 from ..system.wording import Choice
@@ -54,6 +58,7 @@ from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_ski
 from .whole_call import plan_whole
 
 logger = logging.getLogger("cqsa_arrays")
+T = TypeVar("T")
 
 
 def run_call(request: Request) -> dict[str, Any]:
@@ -90,20 +95,67 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         jobs = plan_passes(request, passes, opened)
 
         if request.options.durable:
+            run = partial(_run_durable, opened=opened, share=Share(), stop=None)
             with comparing_held_values(request):
-                ended, _ = _run_durable(jobs, opened, Share(), None)
+                ended, _ = _run_or_leave_gpu(run, request, passes[0], jobs, opened)
                 require_ended(request.out, ended)
             results = stored_results(request.out, request.reduction, request.locking)
             explain_infinite_scores(results, jobs)
             return results
         _warn_of_unused_checkpoint(request)
-        filled = filled_inputs(jobs)
-        results = _run_jobs(jobs, opened)
-        explain_nan({name: results[name] for name in request.reduction.returns}, filled, jobs[0].inputs)
-        explain_infinite_scores(results, jobs)
-        if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
-            return _with_earlier_on_gpu(request, jobs, results)
-        return _with_given_arrays(request, jobs, results)
+        run_plain = partial(_run_plain, request=request, opened=opened)
+        return _run_or_leave_gpu(run_plain, request, passes[0], jobs, opened)
+
+
+def _run_plain(jobs: list[Job], request: Request, opened: ExitStack) -> dict[str, Any]:
+    """Run a call that is not durable, and return its results where the caller expects them."""
+    filled = filled_inputs(jobs)
+    results = _run_jobs(jobs, opened)
+    explain_nan({name: results[name] for name in request.reduction.returns}, filled, jobs[0].inputs)
+    explain_infinite_scores(results, jobs)
+    if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
+        return _with_earlier_on_gpu(request, jobs, results)
+    return _with_given_arrays(request, jobs, results)
+
+
+def _run_or_leave_gpu(
+    run: Callable[[list[Job]], T], request: Request, first: Pass, jobs: list[Job], opened: ExitStack
+) -> T:
+    """Return ``run(jobs)``. If the system refuses the means to copy to the GPU, the CPU may begin the call again.
+
+    A failed run leaves no file and changes no input, so only the progress of a durable job could be lost.
+    """
+    try:
+        return run(jobs)
+    except (PageLockError, CopyThreadError) as error:
+        if not first.cpu_may_take_over or _would_lose_work(request):
+            raise
+        obstacle = NO_PAGE_LOCKING if isinstance(error, PageLockError) else NO_COPY_THREADS
+        opened.close()
+        jobs = _jobs_for_cpu(request, obstacle.cause, opened)
+        if not jobs:
+            raise
+    warn_of_cpu(obstacle)
+    return run(jobs)  # outside the handler, whose traceback holds the arrays of the first run
+
+
+def _would_lose_work(request: Request) -> bool:
+    """Whether the call is a durable job that has saved progress, or on which another process works."""
+    if not request.options.durable or not is_unfinished(request.out):
+        return False
+    status = call_status(request.out)
+    return status.done_pairs > 0 or status.running
+
+
+def _jobs_for_cpu(request: Request, reason: str, opened: ExitStack) -> list[Job]:
+    """Plan the call again for the CPU. Return no jobs if that cannot compute it within the budgets."""
+    on_cpu = replace(request, device="cpu").with_state(device_reason=reason)
+    if request.options.durable:  # drop the empty job of the GPU
+        on_cpu = replace(on_cpu, options=replace(request.options, restart=True))
+    try:
+        return plan_passes(on_cpu, check_call(on_cpu, opened), opened)
+    except (ArgumentError, BudgetError):  # the first means that a later pass has an input on the GPU
+        return []
 
 
 def _warn_of_unused_checkpoint(request: Request) -> None:
@@ -193,7 +245,10 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
         jobs = plan_passes(request, passes, opened)
-        return _run_durable(jobs, opened, share, stop)
+        run = partial(_run_durable, opened=opened, share=share, stop=stop)
+        if share != Share():  # other workers rely on the job's plan
+            return run(jobs)
+        return _run_or_leave_gpu(run, request, passes[0], jobs, opened)
 
 
 def _run_durable(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:

@@ -163,12 +163,20 @@ class DeviceMemoryError(DeviceError, MemoryError):
         return type(self), (self.phrase, self.free_bytes), self.__dict__
 
 
+class PageLockError(DeviceError):
+    """The system has refused the page-locked memory through which data passes to and from a GPU."""
+
+
 class StorageError(CqsaError, OSError):
     """A file, or an array in a file, cannot be read or written."""
 
 
 class ThreadError(CqsaError, RuntimeError):
     """The system has refused a thread or a process that the work cannot do without."""
+
+
+class CopyThreadError(ThreadError):
+    """The system has refused a thread that copies arrays to a GPU."""
 
 
 def thread_error(refused: str = "a new thread") -> ThreadError:

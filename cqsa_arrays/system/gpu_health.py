@@ -43,6 +43,14 @@ FORKED = Obstacle(
     "CUDA cannot start, as in a process that was forked after its parent had used a GPU",
     "Start processes with multiprocessing.get_context('spawn').",
 )
+NO_PAGE_LOCKING = Obstacle(
+    "the system refuses page-locked memory",
+    "WSL2 and Docker Desktop allow little of it: close other programs that use the GPU.",
+)
+NO_COPY_THREADS = Obstacle(
+    "the system refuses the threads that copy to the GPU",
+    "Raise the limit on threads and processes (ulimit -u, or pids.max in a container).",
+)
 
 
 def full_gpu_obstacle(name: str) -> Obstacle:

@@ -1,7 +1,13 @@
 """The device that "auto" chooses for large calls whose data are on the host."""
 
 import json
+import os
+import queue
+import threading
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from unittest.mock import Mock
 
 import h5py
 import numpy as np
@@ -12,9 +18,13 @@ from support.mock_cuda.devices import device_at
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import call_cache, placement
-from cqsa_arrays.system import devices
+from cqsa_arrays.calls.resumable import work
+from cqsa_arrays.cli import main
+from cqsa_arrays.system import devices, workers
 
 cupy = pytest.importorskip("cupy")
+from cqsa_arrays.engine.cuda import arena  # noqa: E402 - it imports CuPy
+
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
 on_the_mock = pytest.mark.skipif(not mock_cuda.enabled(), reason="only the mock can be taken or filled so exactly")
 
@@ -108,12 +118,16 @@ def short_vectors(monkeypatch):
     return inputs
 
 
+def stored_device(path):
+    with h5py.File(path) as file:
+        return json.loads(file.attrs["plan"])["device"]
+
+
 def device_of_job(inputs, path):
     """Run a job, check its result, and return the device that has computed it."""
     cqsa.attention(*inputs, out=path, options=cqsa.Options(durable=True))
     assert_close(cqsa.open(path).out[...], cqsa.attention(*inputs, device="cpu"))
-    with h5py.File(path) as file:
-        return json.loads(file.attrs["plan"])["device"]
+    return stored_device(path)
 
 
 @pytest.mark.whole_gpu
@@ -159,6 +173,91 @@ def test_a_narrow_kernel_matrix_returns_to_the_cpu_if_the_gpu_becomes_full(short
     assert_close(matrix @ vector, expected)
     assert "the CPU computes the products of this matrix from now on" in caplog.text
     del others
+
+
+def refuse_page_locking(monkeypatch):
+    """Return the cause that the warning must name."""
+    monkeypatch.setattr(arena, "_SPARE", defaultdict(queue.LifoQueue))
+    monkeypatch.setattr(cupy.cuda, "PinnedMemory", Mock(side_effect=cupy.cuda.runtime.CUDARuntimeError(2)))
+    devices.warn_of_cpu.cache_clear()
+    return "page-locked memory"
+
+
+def refuse_copy_threads(monkeypatch):
+    """Grant only the first copy thread. Return the cause that the warning must name."""
+    start = threading.Thread.start
+
+    def start_or_refuse(thread):
+        if thread.name == "cqsa-copy_1":
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(workers, "_KEPT", {})
+    monkeypatch.setattr(threading.Thread, "start", start_or_refuse)
+    devices.warn_of_cpu.cache_clear()
+    return "the threads that copy"
+
+
+by_refusal = pytest.mark.parametrize("refuse", [refuse_page_locking, refuse_copy_threads], ids=["memory", "thread"])
+
+
+@by_refusal
+@pytest.mark.parametrize("out", ["new array", "given array", "file", "job"])
+@pytest.mark.parametrize("passes", [1, 2])
+def test_the_cpu_takes_over_if_nothing_can_be_copied(short_vectors, refuse, out, passes, folder, monkeypatch, caplog):
+    operation = (
+        partial(cqsa.attention, *short_vectors) if passes == 1 else partial(cqsa.column_sums, *short_vectors[:2])
+    )
+    options = cqsa.Options(durable=out == "job")
+    expected = operation(device="cpu")
+    targets = {"new array": None, "given array": np.full_like(expected, np.nan), "file": "out.h5", "job": "out.h5"}
+    cause = refuse(monkeypatch)
+    assert_close(operation(out=targets[out], options=options)[...], expected)
+    assert f"computing on the CPU, because no GPU can be used: the system refuses {cause}" in caplog.text
+    assert os.listdir() == (["out.h5"] if out in ("file", "job") else [])
+
+
+def test_the_cpu_takes_over_a_command(short_vectors, folder, monkeypatch):
+    queries, keys, _ = short_vectors
+    with h5py.File("in.h5", "w") as file:
+        file.update(q=queries, k=keys, v=keys)
+    refuse_page_locking(monkeypatch)
+    assert main(["attend", "in.h5", "-o", "out.h5"]) == 0
+    assert stored_device("out.h5") == "cpu"
+    assert cqsa.verify("out.h5").verdict == "passed"
+
+
+@by_refusal
+def test_the_cpu_takes_over_a_kernel_matrix(short_vectors, refuse, monkeypatch, caplog):
+    queries, y, _ = short_vectors
+    matrix = partial(cqsa.kernel_matrix, queries[:30], y, score=cqsa.gaussian(0.3))
+    vector = np.ones(len(y), "float32")
+    refuse(monkeypatch)
+    assert_close(matrix() @ vector, matrix(device="cpu") @ vector)
+    assert "the CPU computes the products of this matrix from now on" in caplog.text
+
+
+@by_refusal
+def test_the_cpu_does_not_take_over_from_a_chosen_gpu(short_vectors, refuse, monkeypatch):
+    refuse(monkeypatch)
+    with pytest.raises(cqsa.CqsaError, match="the system refuse"):
+        cqsa.attention(*short_vectors, device="cuda:0")
+
+
+def test_the_cpu_does_not_take_over_a_job_that_has_saved_a_pass(short_vectors, folder, monkeypatch):
+    run_share = work.run_share
+
+    def refuse_after_a_pass(*arguments):
+        ended = run_share(*arguments)
+        if ended.report.computed_pairs:
+            refuse_page_locking(monkeypatch)
+        return ended
+
+    monkeypatch.setattr(work, "run_share", refuse_after_a_pass)
+    with pytest.raises(cqsa.DeviceError, match="page-locked memory"):
+        cqsa.column_sums(*short_vectors[:2], out="out.h5", options=cqsa.Options(durable=True))
+    status = cqsa.status("out.h5")
+    assert (status.device, status.done_pairs) == ("cuda:0", 48 * 3000)
 
 
 def test_a_job_of_short_vectors_for_several_workers_needs_no_gpu(short_vectors, tmp_path):

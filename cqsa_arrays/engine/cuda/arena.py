@@ -19,7 +19,7 @@ from ...system.arithmetic import ceil_div
 from ...system.caches import lazy_attribute
 from ...system.cupy_internals import is_out_of_memory, is_page_locking_refused, pool_error, runtime_error
 from ...system.devices import describe_gpu
-from ...system.errors import DeviceError, DeviceMemoryError
+from ...system.errors import DeviceError, DeviceMemoryError, PageLockError
 from ...system.gpu_scope import USE_THE_CPU, release_device_caches
 from ...system.limits import available_bytes
 from ...system.units import format_bytes
@@ -144,7 +144,7 @@ class Arena:
 
 
 def allocate_pinned(size_bytes: int) -> np.ndarray:
-    """Return new page-locked bytes. Raises DeviceError if the system refuses them.
+    """Return new page-locked bytes. Raises PageLockError if the system refuses them.
 
     CuPy's pool is not used, because it never shrinks.
     """
@@ -157,7 +157,7 @@ def allocate_pinned(size_bytes: int) -> np.ndarray:
             f"the system refuses {format_bytes(size_bytes)} of page-locked memory in RAM, through which data passes to"
             " and from the GPU. WSL2 and Docker Desktop allow little of it: close other programs that use the GPU. "
         )
-        raise DeviceError(message, USE_THE_CPU) from error  # no DeviceMemoryError: a smaller plan would need it too
+        raise PageLockError(message, USE_THE_CPU) from error  # no DeviceMemoryError: a smaller plan would need it too
     return np.frombuffer(cupy.cuda.PinnedMemoryPointer(memory, 0), np.uint8, size_bytes)
 
 

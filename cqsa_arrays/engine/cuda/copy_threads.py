@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 import cupy
 import numpy as np
 
+from ...system.errors import CopyThreadError, ThreadError
 from ...system.platforms import host
 from ...system.workers import Workers, reusable_workers
 from .arena import StagingPool
@@ -49,10 +50,13 @@ class CopyThreads:
         return len(self._semaphores)
 
     def start(self, workers: Workers) -> None:
-        """Have threads of ``workers`` serve requests until ``end``."""
+        """Have threads of ``workers`` serve requests until ``end``. Raises CopyThreadError or PageLockError."""
         for semaphore in self._semaphores:
             buffer = self._loans.enter_context(self._staging.lent())
-            self._threads.append(workers.submit(self._serve, buffer.send_descriptor, semaphore.handle))
+            try:
+                self._threads.append(workers.submit(self._serve, buffer.send_descriptor, semaphore.handle))
+            except ThreadError as error:
+                raise CopyThreadError(error.phrase) from None
 
     def _serve(self, staging: np.ndarray, semaphore: int) -> None:
         """Serve requests until ``end``. This is a method so that each thread keeps the semaphores alive."""

@@ -23,7 +23,7 @@ from ...storage import converted
 from ...storage.inputs import Inputs
 from ...system.cupy_internals import is_out_of_memory
 from ...system.devices import Gpu, resolve_device
-from ...system.errors import BudgetError, DeviceError, DeviceMemoryError, GpuKernelError, KernelError
+from ...system.errors import BudgetError, CopyThreadError, DeviceError, DeviceMemoryError, GpuKernelError, KernelError
 from ...system.gpu_capture import is_capturing, refuse_in_capture
 from ...system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from ...system.wording import Choice
@@ -92,7 +92,7 @@ class Products:
                 v = vectors.columns(axis)
             try:
                 product = self._product(multiplier, v)
-            except (BudgetError, DeviceError) as error:
+            except (BudgetError, DeviceError, CopyThreadError) as error:
                 if not (self._checked.gpus and self._checked.cpu_may_take_over):
                     raise
                 self._move_to_cpu(error)
