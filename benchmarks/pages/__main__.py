@@ -36,7 +36,6 @@ PARTS = {
     "file_rates": file_tables.rates,
     "memory_maps": file_tables.memory_maps,
     "default_chunks": file_tables.default_chunks,
-    "large_chunked": file_tables.large_chunked,
     "drawn_jobs": file_tables.drawn_jobs,
     "many_files": file_tables.many_files,
     "durable_jobs": file_tables.durable_jobs,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from benchmarks.pages.markup import Row, cell, duration, speed, table
-from benchmarks.pages.stored import find, select
+from benchmarks.pages.stored import find
 
 BESIDE_PYTORCH = ("Task", "cqsa_arrays", "PyTorch", "Relative speed")
 BESIDE_OTHERS = ("Task", "cqsa_arrays", "Other library", "Its time", "Relative speed")
@@ -18,9 +18,7 @@ def large_calls() -> str:
     labels = {
         "4096 tokens, causal, float32": "Causal attention, shape (1, 4, 4096, 64), float32",
         "4096 tokens, causal, float64": "Causal attention, shape (1, 4, 4096, 64), float64",
-        "4096 tokens, causal, float16": "Causal attention, shape (1, 4, 4096, 64), float16 (PyTorch: float32)",
         "shape (32, 12, 197, 64)": "No mask, shape (32, 12, 197, 64), float32",
-        "shape (1, 8, 1024, 128)": "No mask, shape (1, 8, 1024, 128), float32",
         "shape (1, 1, 4096, 768)": "No mask, shape (1, 1, 4096, 768), float32",
         "booleans, lower triangle": "Lower triangle as a boolean mask, shape (1, 4, 4096, 64), float32",
         "documents of 256, causal": "128 packed causal documents, shape (1, 4, 32768, 64), float32 (PyTorch: a batch)",
@@ -38,14 +36,10 @@ def small_calls() -> str:
     labels = {
         "N = 1, float32": "Attention, 8 heads of 1 token",
         "N = 64, float32": "Attention, 8 heads of 64 tokens",
-        "N = 64, float64": "Attention, 8 heads of 64 tokens, float64",
-        "the same with a bias": "Attention, 8 heads of 64 tokens, with a bias",
-        "batch of 4 with `lengths`, N = 64": "Attention, a padded batch of 4, each with 8 heads of 64 tokens",
         "another length each call, 20 to 230": "Attention, 8 heads of 20 to 230 tokens, a new length in each call",
         "decoding: one more key each call, from 512": "Decoding, 8 heads, 1 query, 512 to 961 keys, one more per call",
         "the same, forward and backward": "Attention and its gradients, 4 heads of 256 tokens",
         "the same, `top_k` of 5": "`top_k`, the best 5 keys, 4 heads of 256 tokens",
-        "the same, `column_sums`": "`column_sums`, 4 heads of 256 tokens",
         "Sinkhorn step: `log_sum_exp` of 512 points, D = 3": "Sinkhorn step with `log_sum_exp`, 512 points in 3-D",
     }
     rows = []
@@ -60,8 +54,6 @@ def drawn_calls() -> str:
     labels = {
         "all": "All",
         "long": "At least 48 queries and 48 keys",
-        "large batch": "A batch of 100 or more",
-        "grouped decoding": "At most 8 queries, with grouped heads",
         "ungrouped decoding": "At most 8 queries, without grouped heads",
         "few keys": "At most 16 keys",
         "tight budget": "A budget of 16 MiB besides the results",
@@ -79,7 +71,6 @@ def drawn_calls() -> str:
 def masks_and_scores() -> str:
     masks = {
         "window of 1024, causal": "Causal window of 1024, 16,384 tokens",
-        "16 documents, causal": "16 packed causal documents, 16,384 tokens",
         "BigBird, blocks of 128": "BigBird mask in blocks of 128, 16,384 tokens",
         "bias of each pair, causal": "Bias array with one entry per pair, causal, 16,384 tokens",
         "ALiBi, causal": "ALiBi, causal, 16,384 tokens (most pairs are [skipped](#skipping))",
@@ -97,10 +88,21 @@ def masks_and_scores() -> str:
 
 
 def grids() -> str:
+    calls = (
+        "1024 x 1024, patches of 5 x 5 within 21 x 21",
+        "128 x 128 x 128, patches of 3 x 3 x 3 within 7 x 7 x 7",
+        "512 x 512, patches of 5 x 5 within 21 x 21, float64",
+        "360 x 720, patches of 5 x 5 within 21 x 21, wrapped, with a land mask",
+        "37 x 41, patches of 5 x 5 within 11 x 11",
+        "256 x 256, patches of 11 x 11 within 21 x 21",
+        "256 x 256, patches of 21 x 21 within 21 x 21",
+        "48 x 48 x 48, patches of 7 x 7 x 7 within 7 x 7 x 7",
+    )
     rows = []
-    for found in select("grids"):
+    for call in calls:
+        found = find("grids", call=call)
         times = (duration(found[column]) for column in ("ours, s", "peer, s"))
-        rows.append(Row("grids", found["call"], *times, speed(found["ratio"])))
+        rows.append(Row("grids", call, *times, speed(found["ratio"])))
     return table(("Grid", "cqsa_arrays", "scikit-image", "Relative speed"), rows)
 
 
@@ -118,7 +120,6 @@ def skipping_beside_trees() -> str:
     }
     epanechnikov = {"Epanechnikov density, h = 0.005": "Epanechnikov density, 100,000 points in 2-D, bandwidth 0.005"}
     neighbours = {
-        "10 neighbours, 200,000 points, D = 3": "10 nearest neighbours, 200,000 points in 3-D",
         "10 neighbours, 200,000 points in 30 clusters and outliers, D = 3": (
             "10 nearest neighbours, 200,000 points in 3-D, in 30 clusters with outliers"
         ),
@@ -134,13 +135,10 @@ def skipping_beside_trees() -> str:
 def skipping_beside_all_pairs() -> str:
     uneven = {
         "density of log-normal samples on a grid": "Density of 100,000 log-normal points on a 316 by 316 grid",
-        "ALiBi, 2 x 48,000 tokens, NaN behind lengths": "Causal ALiBi, a padded batch of 48,000 and 24,000 tokens",
         "little to skip: density, D = 8, h = 0.025": "Density of 100,000 points in 8-D, bandwidth 0.025",
-        "little to skip: density, two distinct points": "Density of 100,000 copies of two points",
     }
     copies = {"nearest neighbours of noisy copies, D = 10": "Nearest original of 40,000 noisy copies in 10-D"}
     nothing_to_skip = {
-        "nothing to skip: density of 20,000 points, D = 2, h = 1": "Density of 20,000 points in 2-D, bandwidth 1",
         "nothing to skip: 10 neighbours, 20,000 points, D = 32": "10 nearest neighbours, 20,000 points in 32-D",
     }
     rows = []
@@ -181,7 +179,6 @@ def operation_rows() -> Iterator[Row]:
     found = find("top_k", score="distance", data="normal", queries=2048)
     task = "10 nearest neighbours of 2048 queries among 100,000 points in 64-D"
     yield beside("top_k", task, found["ms"] / 1e3, "Faiss, exact index", found["faiss ms"] / 1e3)
-    yield beside("top_k", task, found["ms"] / 1e3, "scikit-learn, brute force", found["scikit-learn ms"] / 1e3)
 
     for queries, count in ((1, 10), (1000, 1000)):
         found = find("top_k_wide", score="distance", queries=queries, count=count)

@@ -47,11 +47,6 @@ def billion() -> str:
         row("linear_attention_job", f"Causal linear attention over {tokens}, killed and resumed", linear_job),
         commands_row("skipping_alibi", "out.h5", f"Causal ALiBi (slope 1/4) over {tokens}, killed and resumed"),
         commands_row(
-            "billion_parts",
-            "window.h5",
-            f"Window of 128 over {tokens} in 1024 files, killed and resumed",
-        ),
-        commands_row(
             "skipping_density",
             "out.h5",
             "Gaussian density of 100,000,000 points in 2-D, float32, bandwidth 0.000113, killed and resumed",
@@ -64,7 +59,6 @@ def billion() -> str:
 def rate_rows() -> Iterator[Row]:
     formats = {
         "HDF5": "Read contiguous HDF5 from disk",
-        "npy": "Read `.npy` from disk",
         "HDF5 in chunks": "Read HDF5 in chunks of 8192 tokens from disk",
         "Zarr in chunks": "Read uncompressed Zarr in chunks of 8192 tokens from disk",
     }
@@ -74,15 +68,6 @@ def rate_rows() -> Iterator[Row]:
     label = "Read HDF5 with gzip and shuffle from the page cache"
     yield Row("compressed", label, f"{cell(gzip['MB/s'] / 1e3)} GB/s")
     yield Row("compressed", f"{label}, with h5py alone", f"{cell(gzip['h5py MB/s'] / 1e3)} GB/s")
-    steps = {
-        "make": ("`cqsa make`: write random float16 numbers", "numbers"),
-        "attend": ("`cqsa attend`: 16 queries against 16,777,216 keys in 8-D, float16", "pairs"),
-        "verify": ("`cqsa verify`: recompute those 16 queries in float64", "pairs"),
-    }
-    for step, (label, unit) in steps.items():
-        yield Row(
-            "make_and_verify", label, f"{1e3 / find('make_and_verify', step=step)['wall ns']:.0f} million {unit}/s"
-        )
 
 
 def rates() -> str:
@@ -102,20 +87,21 @@ def memory_maps() -> str:
 
 
 def default_chunks() -> str:
+    inputs = (
+        "HDF5, `chunks=True`",
+        "HDF5, appended with `maxshape`",
+        "netCDF-4 from xarray, zlib",
+        "Zarr",
+        "Zarr, passed as a Dask array",
+        "h5py dataset that is open for writing, gzip",
+    )
     rows = []
-    for found in select("default_chunks"):
+    for name in inputs:
+        found = find("default_chunks", input=name)
         baseline_s = found["library s"] + found["contiguous s"]
         times = duration(found["s"]), duration(baseline_s)
-        rows.append(Row("default_chunks", found["input"], *times, speed(baseline_s / found["s"])))
+        rows.append(Row("default_chunks", name, *times, speed(baseline_s / found["s"])))
     return table(("Input", "Time", "Baseline", "Relative speed"), rows)
-
-
-def large_chunked() -> str:
-    rows = []
-    for found in select("large_chunked"):
-        peak = f"{found['peak MiB']} MiB"
-        rows.append(Row("large_chunked", found["input"], found["chunks"] or None, duration(found["s"]), peak))
-    return table(("File", "Chunks", "Time", "Peak memory"), rows)
 
 
 def drawn_jobs() -> str:
@@ -128,7 +114,6 @@ def drawn_jobs() -> str:
 def many_files() -> str:
     labels = {
         "a pattern": "Window of 128 over 1000 HDF5 files of 4 MiB, named by a pattern",
-        "a virtual data set": "Window of 128 over 1000 HDF5 files of 4 MiB, joined in a virtual dataset",
         "tokens last": "Window of 128 over one HDF5 file of 4000 MiB whose last axis is the tokens",
     }
     rows = []

@@ -13,18 +13,15 @@ NOT_ON_GPUS = "The speed on several GPUs has not been measured: that code has ru
 SECTIONS = "forward shapes general variants distances kernel_matrices backward neighbours layers linear_attention"
 TYPICAL_CALLS = (
     "bfloat16, D = 128, N = 131072, causal",
-    "bfloat16, D = 64, N = 16384, causal",
     "bfloat16, D = 64, N = 512, batch 64, 16 heads",
     "bfloat16, D = 128, 1 x 8192, batch 8, 32 heads, 8 key heads",
     "float32, D = 64, N = 16384",
     "float64, D = 64, N = 8192",
     "window of 1024, N = 32768",
-    "1 block in 8, N = 32768",
     "10 scattered labels, N = 8192",
     "gradients, bfloat16, D = 128, N = 32768",
     "kernel matrix times a vector, float32, D = 3, N = 131072, h = 0.1",
     "Gaussian density, float32, D = 3, N = 262144",
-    "Gaussian density, float32, D = 4096, N = 16384",
     "top 10, float32, D = 128, 16384 x 1048576",
     "linear attention, float32, 16 x 8192 x 128, causal",
 )
