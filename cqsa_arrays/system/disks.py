@@ -23,8 +23,8 @@ LOCAL_FILE_SYSTEMS = frozenset((
 SEPARATORS = os.sep + (os.altsep or "")
 # The disk is full, the user's quota is spent, or the file has reached its limit.
 NO_ROOM_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-# Object stores refuse to rename a folder with any of these errors.
-_NO_FOLDER_RENAMES = (*host.UNSUPPORTED_ERRNOS, errno.EPERM, errno.EXDEV)
+# Object stores refuse to rename a folder with any of these errors. gcsfuse means "too many objects" by EMFILE.
+_NO_FOLDER_RENAMES = (*host.UNSUPPORTED_ERRNOS, errno.EPERM, errno.EXDEV, errno.EMFILE)
 
 # The texts that ``warn_once`` has logged in this process.
 _warned: set[str] = set()

@@ -148,7 +148,7 @@ def test_a_sorted_job_keeps_its_permissions_even_after_a_failed_chmod(monkeypatc
     assert stat.S_IMODE(os.stat("out.h5").st_mode) == 0o604
 
 
-@pytest.mark.parametrize("code", [errno.ENOTSUP, errno.EPERM, errno.EXDEV])
+@pytest.mark.parametrize("code", [errno.ENOTSUP, errno.EPERM, errno.EXDEV, errno.EMFILE])
 @pytest.mark.parametrize("out", ["out.h5", "out.zarr"])
 def test_a_job_says_that_it_must_rename_folders(monkeypatch, out, code):
     lacking.refuse_folder_renames(monkeypatch, code)
