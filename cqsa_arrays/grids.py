@@ -23,6 +23,7 @@ from .storage.grids.overflow import overflows
 from .storage.grids.patches import ARRAY
 from .storage.grids.patches import Patches as Patches
 from .storage.layout import MAX_GRID_RANK, TOKENS_FIRST, file_rank_error
+from .storage.libraries.dask_arrays import loaded
 from .storage.libraries.views import element_shape
 from .storage.metadata.dimensions import own_dimensions
 from .storage.metadata.netcdf import netcdf_shape
@@ -264,7 +265,7 @@ def _checked_fill(fill: Any) -> float | None:
     is_scalar_array = getattr(fill, "shape", None) == ()
     if is_scalar_array and getattr(fill.dtype, "kind", "") in ("i", "u", "f"):
         with suppress(TypeError):  # the mean of a DataArray is a number, but a quantity is not
-            fill = float(fill)
+            fill = float(loaded(fill))
     is_number = isinstance(fill, Real) and not isinstance(fill, bool)
     if not (is_number and abs(fill) <= sys.float_info.max):
         raise ArgumentError("fill", shown(fill), "a finite number", _FILL_REMEDY)

@@ -31,6 +31,7 @@ from ..system.devices import warn_of_cpu
 from ..system.errors import ArgumentError, BudgetError, CopyThreadError, DeviceMemoryError, PageLockError, StorageError
 from ..system.gpu_health import NO_COPY_THREADS, NO_PAGE_LOCKING
 from ..system.gpu_scope import gpu_scope
+from ..system.lost_threads import warns_of_lost_threads
 from ..system.trace import recorded
 from ..system.wording import Choice
 from .batches import merged_batches
@@ -61,6 +62,7 @@ logger = logging.getLogger("cqsa_arrays")
 T = TypeVar("T")
 
 
+@warns_of_lost_threads
 def run_call(request: Request) -> dict[str, Any]:
     """Run a call, and return its results by name. A small call like an earlier one skips the checks and the plan."""
     request, restore_batches = merged_batches(checked_request(request))
@@ -233,6 +235,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
         return tuple(plan_with_skipping_note(job) for job in jobs)
 
 
+@warns_of_lost_threads
 def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[Ended, Plan]:
     """Compute a share of a durable call, for commands and workers; see ``run_share``.
 

@@ -15,6 +15,7 @@ from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.resumable.control import returned
 from ..system.errors import ArgumentError
+from ..system.lost_threads import warns_of_lost_threads
 from ..system.wording import type_phrase
 from .cluster import attend_on, default_lanes
 from .copies import Copies, is_lazy
@@ -178,6 +179,7 @@ def run(
     return _run(client, request, lanes, retries, resources)
 
 
+@warns_of_lost_threads
 def _run(client: Any, request: Request, lanes: int | None, retries: int, resources: Mapping[str, float] | None) -> Any:
     """Run ``request`` as a durable job on Ray or Dask, depending on ``client``."""
     if lanes is None:
@@ -194,10 +196,10 @@ def _run(client: Any, request: Request, lanes: int | None, retries: int, resourc
     if not hasattr(client, "submit") or not hasattr(client, "ncores"):
         expected = "a distributed.Client, or the module ray"
         raise ArgumentError("client", type_phrase(client), expected, "Connect to a cluster first.")
-    from .dask import lazy_result, run_on_dask
+    from .dask import compute_on_dask, lazy_result, run_on_dask
 
     # Dask arrays are first copied to files. The cluster computes these copies.
-    copies = Copies(lambda array: client.compute(array, retries=retries).result())
+    copies = Copies(lambda array: compute_on_dask(client, array, retries))
     results = attend_on(run_on_dask(client, resources or {}), request, copies, retries)
     first_input = next(iter(request.arrays.values()))
     if is_lazy(first_input):

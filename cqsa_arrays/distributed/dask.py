@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 from distributed import Client, Future, KilledWorker
 
 from ..storage import DiskArray
+from ..system.library_internals import dask_has_futures, dask_has_worker_here, holds_h5py_lock
+from ..system.lost_threads import note_lost_threads
 from .cluster import Run, unsendable
 from .supervision import Supervisor, TaskHistory
 
@@ -29,13 +31,39 @@ MAX_PLACEHOLDERS = 4096
 
 
 def run_on_dask(client: Client, resources: Mapping[str, float]) -> Run:
-    """Return the ``Run`` that sends functions to the workers of ``client``."""
+    """Return the ``Run`` that sends functions to the workers of ``client``, or calls them if these would hang."""
+    if _waits_for_caller(client):
+        return _run_in_caller
 
     def run(function: Callable[..., Any], arguments: tuple[Any, ...], count: int, supervisor: Supervisor) -> list[Any]:
         with closing(_Tasks(client, function, arguments, resources, supervisor)) as tasks:
             return tasks.run(count)
 
     return run
+
+
+def compute_on_dask(client: Client, array: Any, retries: int) -> Any:
+    """Return the value of a Dask array. The workers of ``client`` compute it, unless they would hang."""
+    if _waits_for_caller(client) and not dask_has_futures(array):
+        note_lost_threads()
+        return array.compute(scheduler="synchronous")
+    return client.compute(array, retries=retries).result()
+
+
+def _waits_for_caller(client: Client) -> bool:
+    """Whether workers are threads of this process, and would wait forever for h5py's lock, which the caller holds."""
+    return holds_h5py_lock() and dask_has_worker_here(client)
+
+
+def _run_in_caller(
+    function: Callable[..., Any], arguments: tuple[Any, ...], count: int, supervisor: Supervisor
+) -> list[Any]:
+    results = []
+    for _ in range(count):
+        note_lost_threads()
+        results.append(function(*arguments))
+        supervisor.poll()
+    return results
 
 
 class _Assignment(NamedTuple):

@@ -15,7 +15,7 @@ import math
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from .lazy_loading import LazyModule
@@ -29,6 +29,8 @@ logger = logging.getLogger("cqsa_arrays")
 
 # ``dask.array.from_array`` keeps its argument in the graph, under this prefix and the name of the result.
 _DASK_ORIGINAL = "original-"
+# A shuffle on disk keeps its store under a key with this prefix. Other shuffles, which keep the order, have none.
+_DASK_DISK_SHUFFLE = "zpartd-"
 
 
 def _required(owner: Any, name: str, library: str) -> Any:
@@ -237,6 +239,49 @@ def dask_prototype(array: Any) -> Any:
     return array.dask.get(_DASK_ORIGINAL + str(getattr(array, "name", "")), array._meta)
 
 
+def dask_shuffles_on_disk(array: Any) -> bool:
+    """Whether the graph of a Dask array has a table's shuffle on disk. Nothing is computed."""
+    for layer in _dask_layers(array).values():
+        if not layer.is_materialized():  # listing its keys would build its tasks; a table's layer has them already
+            continue
+        for key in layer:
+            name = key[0] if isinstance(key, tuple) else key
+            if isinstance(name, str) and name.startswith(_DASK_DISK_SHUFFLE):
+                return True
+    return False
+
+
+def dask_scheduler(collection: Any) -> Any:
+    """Return the client that would compute ``collection``, or else the function that would schedule its tasks."""
+    from dask.base import get_scheduler
+
+    schedule = get_scheduler(collections=[collection])
+    if isinstance(schedule, partial):  # for an executor
+        return schedule.func
+    return getattr(schedule, "__self__", schedule)
+
+
+def dask_has_worker_here(client: Any) -> bool:
+    """Whether a worker of the cluster of ``client`` is a thread of this process.
+
+    The cluster is not asked, because its event loop may itself be waiting for h5py's lock.
+    """
+    from distributed import Status, Worker
+
+    addresses = {worker.scheduler.address for worker in Worker._instances if worker.status != Status.closed}
+    return client.scheduler is not None and client.scheduler.address in addresses
+
+
+def dask_has_futures(collection: Any) -> bool:
+    """Whether ``collection`` needs values that a cluster holds."""
+    from distributed import futures_of
+
+    graph = dict(collection.__dask_graph__())
+    # ``futures_of`` misses a future that is the argument of a task. It shows as a key that the graph lacks.
+    needed_keys = (key for task in graph.values() for key in getattr(task, "dependencies", ()))
+    return bool(futures_of(graph)) or any(key not in graph for key in needed_keys)
+
+
 # ---- Zarr
 
 
@@ -266,7 +311,7 @@ def h5py_lock() -> Any:
 
 
 def holds_h5py_lock() -> bool:
-    """Whether this thread holds that lock, as in a callback of ``visititems``. Other threads would wait for it."""
+    """Whether this thread holds that lock, as in ``visititems`` or a loop over a group's ``items`` or ``values``."""
     return "h5py._objects" in sys.modules and bool(h5py_lock()._is_owned())
 
 

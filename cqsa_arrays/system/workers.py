@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from .errors import is_refused_thread, thread_error
 from .gpu_scope import stay_on_next_gpu
 from .library_internals import holds_h5py_lock
+from .lost_threads import note_lost_threads
 from .platforms import host
 from .trace import span
 
@@ -147,6 +148,7 @@ class Pool:
     def __init__(self, threads: int, name: str) -> None:
         self.was_refused = False  # whether the system has refused a thread
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix=f"cqsa-{name}", initializer=stay_on_next_gpu)
+        self._threads = threads
         self._name = f"cqsa-{name}"
         self._has_thread = False
         self._closed = False
@@ -163,6 +165,8 @@ class Pool:
         # Each further refusal would leave an entry in the executor's queue, which no thread empties.
         has_given_up = self.was_refused and not self._has_thread
         if by_caller and (has_given_up or holds_h5py_lock()):
+            if self._threads > 1 and not has_given_up:  # a single thread only overlaps its work with the caller's
+                note_lost_threads()
             return _run_in_caller(call)
 
         future: Future[T] = Future()  # an executor that fails to start a thread does not return its own

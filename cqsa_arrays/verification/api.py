@@ -38,6 +38,7 @@ from ..storage.inputs import PAIRS
 from ..storage.integrity import coordinate_hash
 from ..system.earlier_releases import Quirks
 from ..system.errors import ArgumentError
+from ..system.lost_threads import warns_of_lost_threads
 from ..system.untraced import untraced
 from ..system.wording import Call, Phrase
 from .changed_inputs import warn_of_edited_inputs, with_input_note
@@ -54,6 +55,7 @@ from .unfinished_replacement import warn_of_unfinished_replacement
 
 
 @untraced
+@warns_of_lost_threads
 def verify(
     path: Any,
     *arguments: Any,

@@ -11,6 +11,7 @@ import os
 from typing import TYPE_CHECKING, Any, overload
 
 from ..system.lazy_loading import LazyModule
+from ..system.lost_threads import warns_of_lost_threads
 from ..system.untraced import untraced
 from .error_report import ErrorReport
 from .tolerance import Report, Tolerance
@@ -29,6 +30,7 @@ def compare(out: Any, reference: str | os.PathLike[str], *, tolerance: Tolerance
 @overload
 def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport: ...
 @untraced
+@warns_of_lost_threads
 def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> Report:
     """Compare two arrays, two results of an operation, or two output files.
 

@@ -27,6 +27,7 @@ from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
+from ..storage.libraries.dask_arrays import loaded
 from ..storage.libraries.sliced import NETCDF_LOCK, LazyArray, element_type, read_slice
 from ..storage.opening.adapters import check_open
 from ..system.errors import ArgumentError
@@ -151,7 +152,7 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
     for part in parts:
         check_open(part, "path")
     # xarray and pandas have ``to_numpy``.
-    arrays = [part.to_numpy() if hasattr(part, "to_numpy") else part for part in parts]
+    arrays = [loaded(part).to_numpy() if hasattr(part, "to_numpy") else part for part in parts]
     arrays = [
         array if isinstance(array, DiskArray) or is_sliced(array) else as_array(array, "path") for array in arrays
     ]

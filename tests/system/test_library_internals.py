@@ -3,12 +3,14 @@
 import ast
 import re
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 import threadpoolctl
+from support.dask_cluster import local_client
 
 from cqsa_arrays.storage.libraries.backing import backing_arrays, backing_datasets
 from cqsa_arrays.system import library_internals as internals
@@ -168,6 +170,39 @@ def test_dask_prototype_is_the_original_or_has_the_type_of_the_chunks(dask_array
     assert isinstance(internals.dask_prototype(dask_array.ma.masked_array(X, X > 3) + 1), np.ma.MaskedArray)
 
 
+@pytest.mark.parametrize("method", ["disk", "tasks"])
+def test_dask_shuffles_on_disk_finds_only_that_method(pandas, method):
+    pytest.importorskip("pyarrow")
+    table = pytest.importorskip("dask.dataframe").from_pandas(pandas.DataFrame(X, columns=list("abc")), npartitions=2)
+    shuffled = table.shuffle("a", shuffle_method=method)
+    assert internals.dask_shuffles_on_disk(shuffled.to_dask_array(lengths=True)[:, 0] + 1) == (method == "disk")
+    assert not internals.dask_shuffles_on_disk(shuffled.persist().to_dask_array(lengths=True))
+
+
+def test_dask_still_names_the_store_of_a_shuffle_so(dask_array):
+    """Dask's tables cannot be imported without pyarrow, which most environments of the tests lack."""
+    package = Path(dask_array.__file__).parents[1]
+    sources = (path.read_text(encoding="utf-8") for path in package.glob("dataframe/**/*shuffle.py"))
+    assert any(f'"{internals._DASK_DISK_SHUFFLE}' in source for source in sources)
+
+
+def test_dask_scheduler_is_the_function_that_runs_the_tasks(dask_array):
+    dask = pytest.importorskip("dask")
+    assert internals.dask_scheduler(dask_array.ones(3)) is dask.threaded.get
+    with ThreadPoolExecutor(1) as executor, dask.config.set(scheduler=executor):
+        assert internals.dask_scheduler(dask_array.ones(3)) is dask.local.get_async
+
+
+def test_a_cluster_of_threads_has_workers_here_and_futures(dask_array):
+    with local_client(processes=False) as client:
+        x = dask_array.ones(8, chunks=4)
+        assert internals.dask_scheduler(x) is client
+        assert internals.dask_has_worker_here(client)
+        assert not internals.dask_has_futures(x + 1)
+        assert internals.dask_has_futures(x.persist() + 1)
+        assert internals.dask_has_futures(x.map_blocks(np.add, client.scatter(np.ones(4)), dtype=float))
+
+
 def test_h5py_viewed_is_the_dataset_of_each_kind_of_view(dataset):
     table = dataset.file.create_dataset("table", (2,), [("a", "f8")])
     texts = dataset.file.create_dataset("texts", (2,), h5py.string_dtype())
@@ -197,6 +232,9 @@ def test_h5py_lock_is_held_while_h5py_is_in_hdf5(dataset):
 
 def test_a_thread_knows_whether_it_holds_the_lock_of_h5py(dataset):
     assert dataset.file.visit(lambda _: internals.holds_h5py_lock()) is True
+    assert [internals.holds_h5py_lock() for _ in dataset.file.items()] == [True]
+    assert [internals.holds_h5py_lock() for _ in dataset.file.values()] == [True]
+    assert [internals.holds_h5py_lock() for _ in list(dataset.file.items())] == [False]
     assert not internals.holds_h5py_lock()
 
 

@@ -28,6 +28,7 @@ from ...storage.integrity.changes import ChangeWatch
 from ...storage.libraries.recomputation import watching_recomputation
 from ...storage.metadata.pairing import Axis
 from ...system.errors import ArgumentError
+from ...system.lost_threads import warns_of_lost_threads
 from ...system.units import counted
 from ...system.untraced import untraced
 from ..attention.reduction import LogSumExp
@@ -169,6 +170,7 @@ class KernelMatrix(Operator):
         found = f"shape {vectors.array.shape}"
         raise ArgumentError(vectors.name, found, expected, f"The matrix has the shape {self.shape}.")
 
+    @warns_of_lost_threads
     def _multiply(self, vectors: Vectors, axis: int) -> Array:
         """Multiply each of the ``vectors``, which lie along ``axis``."""
         vectors.check_labels(axis, self._columns)
@@ -253,6 +255,7 @@ def kernel_matrix(
     return matrix_of(Request(q=x, k=y, score=score, memory=memory, device=device, options=options))
 
 
+@warns_of_lost_threads
 def matrix_of(request: Request) -> KernelMatrix:
     """Return the matrix of the points q and k. Without k, it is that of q with itself."""
     x, y, options = request.q, request.k, request.options

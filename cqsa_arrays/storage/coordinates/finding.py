@@ -12,6 +12,7 @@ import numpy as np
 
 from ..disk_array import DiskArray
 from ..libraries.chunk_shapes import chunks_of
+from ..libraries.dask_arrays import loaded
 from ..libraries.sliced import read_errors
 from ..metadata.conventions import joined_variables, library_of
 from ..metadata.dimensions import own_dimensions
@@ -121,7 +122,7 @@ def _read_labels(coordinate: Any, name: str, key: Key) -> np.ndarray:
     with read_errors(name, key):
         if getattr(values.dtype, "tz", None) is not None and values.ndim == 1:  # files have no time zones
             return np.asarray(values[key].to_index().tz_convert(None))
-        block = np.asarray(values[key].values)
+        block = np.asarray(loaded(values[key]).values)
     encoding = encoding_of(coordinate, block.dtype, name) if block.dtype.kind in "iuf" else None
     return block if encoding is None else encoding.with_gaps(block)
 

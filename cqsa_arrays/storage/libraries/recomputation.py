@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from ...system.library_internals import dask_shared_elements, xarray_contents
-from ..metadata.conventions import library_of
+from ...system.library_internals import dask_shared_elements
+from .dask_arrays import dask_array_in
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -32,7 +32,7 @@ class RecomputationWatch:
 
     def count_slice(self, array: Any, label: str, axis: int | None) -> None:
         """Count a slice of a watched ``array``. Slices advance along ``axis``; None stands for all axes."""
-        lazy = _dask_array_in(array)
+        lazy = dask_array_in(array)
         if lazy is None:  # xarray has loaded it since the call began
             return
         with self._lock:
@@ -64,13 +64,7 @@ def watching_recomputation() -> Iterator[None]:
 
 def watch_for(array: Any) -> RecomputationWatch | None:
     """Return the watch of the current call; None outside a call, or if Dask does not compute ``array``."""
-    return None if _dask_array_in(array) is None else _WATCH.get()
-
-
-def _dask_array_in(array: Any) -> Any:
-    """Return the Dask array that ``array`` is, or that xarray has wrapped; None if there is none."""
-    inner = xarray_contents(array) if library_of(array) == "xarray" else array
-    return inner if library_of(inner) == "dask" and hasattr(inner, "numblocks") else None
+    return None if dask_array_in(array) is None else _WATCH.get()
 
 
 def _is_recomputed(array: Any, axis: int | None) -> bool:

@@ -44,6 +44,7 @@ from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
 from ..source import Source
 from .backing import backing_arrays
 from .chunk_shapes import chunks_of, only_divides, stored_chunks_of
+from .dask_arrays import computed
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
 from .netcdf_cache import input_cache
@@ -262,7 +263,7 @@ def as_block(part: Any, argument: str) -> np.ndarray:
         part = part.data
     part = without_unit(part)
     if library_of(part) == "dask":  # np.asarray would drop the mask
-        part = without_unit(part.compute())
+        part = without_unit(computed(part))
     refuse_unreadable(part, argument)
     if hasattr(part, "todense"):
         part = part.todense()

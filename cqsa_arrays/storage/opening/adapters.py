@@ -23,6 +23,7 @@ from ..disk_array import DiskArray
 from ..dtypes import element_dtype
 from ..layout import PAIR_INPUTS, Layout, parse_layout
 from ..libraries.backing import backing_datasets, sliced_by_dask
+from ..libraries.dask_arrays import dask_array_in, loaded
 from ..libraries.dataset_storage import is_virtual
 from ..libraries.device import DeviceSource
 from ..libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
@@ -303,7 +304,8 @@ def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
             sentence = "it is a list with masked elements, whose masks would be lost"
             raise ArgumentError(argument, "a list with masked elements", "one array", remedy, sentence=sentence)
     try:
-        return np.asarray(values)
+        has_dask_arrays = any(dask_array_in(item) is not None for item in nested_arrays(values))
+        return np.asarray(_with_loaded_items(values) if has_dask_arrays else values)
     except DLPACK_ERRORS as error:  # lists of different lengths, of quantities, or of GPU arrays
         remedy = f"{str(error).rstrip('.')}. Join its items into one array with their own library."
         if any(unit_of(item) is not None for item in nested_arrays(values)):
@@ -314,6 +316,11 @@ def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
                 remedy += " Pad them to one length, and hide the padding with cqsa.lengths."
         sentence = f"it is {type_phrase(values)} that cannot be converted to an array of numbers"
         raise ArgumentError(argument, type_phrase(values), "an array of numbers", remedy, sentence=sentence) from error
+
+
+def _with_loaded_items(values: Sequence[Any]) -> list[Any]:
+    """Return nested lists with their Dask arrays computed. NumPy would compute them without regard to h5py's lock."""
+    return [_with_loaded_items(item) if isinstance(item, (list, tuple)) else loaded(item) for item in values]
 
 
 def refuse_mask(array: object, argument: str) -> None:

@@ -1,0 +1,45 @@
+"""Find and compute Dask's arrays, also while the caller holds h5py's lock, for which Dask's threads would wait."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...system.library_internals import (
+    dask_has_futures,
+    dask_has_worker_here,
+    dask_scheduler,
+    holds_h5py_lock,
+    xarray_contents,
+)
+from ...system.lost_threads import note_lost_threads
+from ..metadata.conventions import library_of
+
+
+def dask_array_in(array: Any) -> Any:
+    """Return the Dask array that ``array`` is, or that xarray has wrapped; None if there is none."""
+    inner = xarray_contents(array) if library_of(array) == "xarray" else array
+    return inner if library_of(inner) == "dask" and hasattr(type(inner), "numblocks") else None
+
+
+def loaded(array: Any) -> Any:
+    """Return ``array`` computed if it is or wraps a Dask array, and otherwise as it is."""
+    return array if dask_array_in(array) is None else computed(array)
+
+
+def computed(collection: Any) -> Any:
+    """Return ``collection.compute()``. Under h5py's lock, the caller does the work of this process's other threads."""
+    if holds_h5py_lock() and _can_replace_threads(collection):
+        note_lost_threads()
+        return collection.compute(scheduler="synchronous")
+    return collection.compute()
+
+
+def _can_replace_threads(collection: Any) -> bool:
+    """Whether Dask would compute ``collection`` on threads of this process, and the caller can do it instead."""
+    import dask.local
+    import dask.threaded
+
+    scheduler = dask_scheduler(collection)
+    if library_of(scheduler) == "distributed":  # only a client can get the values of futures
+        return dask_has_worker_here(scheduler) and not dask_has_futures(collection)
+    return scheduler in (dask.threaded.get, dask.local.get_async)
