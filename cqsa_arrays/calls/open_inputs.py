@@ -122,7 +122,8 @@ def _matched_rows(request: Request) -> dict[str, Any]:
     row_axes = _matched_row_axes(reduction)
     matched_axes = {spec.name: row_axes for spec in specs if spec.along == ROWS}
     features = {spec.name: spec.features for spec in specs}
-    return arrays | match_rows(arrays, layouts, matched_axes, features)
+    reorders = request.state.reorders_unindexed
+    return arrays | match_rows(arrays, layouts, matched_axes, features, reorders_unindexed=reorders)
 
 
 def _matched_row_axes(reduction: Reduction) -> str:
@@ -193,7 +194,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given
     if request.needs_matching:
-        matched = arguments.matched_arguments(given, request.layout, request.options)
+        matched = _matched(request, given)
     if matched is not given:  # only then can labels have put an input into another order
         positions = _result_positions(request, matched)
         if positions:
@@ -232,6 +233,11 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     return request, inputs, Attention(mask, score, distance_bias)
 
 
+def _matched(request: Request, given: dict[str, Any]) -> dict[str, Any]:
+    reorders = request.state.reorders_unindexed
+    return arguments.matched_arguments(given, request.layout, request.options, reorders_unindexed=reorders)
+
+
 def _with_matched_parameters(request: Request) -> Request:
     """Make a mask, score or bias that has a recipe again, with its parameters matched to the labels of q and k."""
     if request.mask is None and request.score is None and request.distance_bias is None:
@@ -240,9 +246,10 @@ def _with_matched_parameters(request: Request) -> Request:
         return request
     q = arguments.named_array(request.q, "q", request.layout, request.options)
     k = arguments.named_array(request.k, "k", request.layout, request.options)
-    mask = match_parameters(request.mask, q, k, request.layout)
-    score = match_parameters(request.score, q, k, request.layout)
-    distance_bias = match_parameters(request.distance_bias, q, k, request.layout)
+    reorders = request.state.reorders_unindexed
+    mask = match_parameters(request.mask, q, k, request.layout, reorders_unindexed=reorders)
+    score = match_parameters(request.score, q, k, request.layout, reorders_unindexed=reorders)
+    distance_bias = match_parameters(request.distance_bias, q, k, request.layout, reorders_unindexed=reorders)
     return replace(request, mask=mask, score=score, distance_bias=distance_bias)
 
 
@@ -266,7 +273,7 @@ def _open_pairs(
         array = pairs_as_begun(array, "mask", request)
         if part.is_transposed:  # do not match it by labels, which belong to the other axis
             return open_array(arguments.named_array(array, "mask", None, options), "mask", transposed=True)
-        matched = arguments.matched_arguments(given | {"mask": array}, request.layout, options)
+        matched = _matched(request, given | {"mask": array})
         return open_array(matched["mask"], "mask")
 
     mask = masks.checked_mask(request.mask)

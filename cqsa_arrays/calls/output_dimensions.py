@@ -14,7 +14,7 @@ from ..planner.reduction import Reduction
 from ..storage import DiskArray, Layout, Output, unconverted, zarr_output
 from ..storage.grids.patches import cells_of
 from ..storage.grids.source import patches_in
-from ..storage.metadata.dimensions import own_dimensions
+from ..storage.metadata.dimensions import data_array, own_dimensions
 from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
 from ..storage.writing.names import is_storable_name
 from .arguments import named_array
@@ -120,7 +120,7 @@ def with_grid_labels(array: Any, checked: Pass, output: Output) -> Any:
             is_kept_scalar = name in axes[0].inputs and key not in dimensions
             if kept.issuperset(coordinate.dims) and (coordinate.dims or is_kept_scalar):
                 coordinates.setdefault(key, coordinate)
-    return xarray.DataArray(array, coordinates, dimensions)
+    return data_array(array, coordinates, dimensions)
 
 
 def _axes_of(job: Pass, output: Output, dimensions_by_input: Mapping[str, Sequence[Any]]) -> list[OutputAxis]:

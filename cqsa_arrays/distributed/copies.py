@@ -20,7 +20,7 @@ from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
 from ..storage.metadata.conventions import library_of, missing_marks
-from ..storage.metadata.dimensions import is_file_name
+from ..storage.metadata.dimensions import is_file_name, pandas_index
 from ..storage.metadata.stored_labels import LEVELS
 from ..storage.writing.creation import no_room_error
 from ..storage.zarr.store import metadata_file
@@ -161,8 +161,10 @@ def _create(array: Any, argument: str, store: str, chunks: tuple[int, ...]) -> A
             with omitted_on_error(name):
                 _write_coordinate(store, variable)
                 written.append(name)
-    for name in (getattr(array, "indexes", {}).keys() & set(array.dims)) - set(written):
-        _write_labels(store, str(name), array[name].values, array.indexes[name].names)
+    for name in (getattr(array, "xindexes", {}).keys() & set(array.dims)) - set(written):
+        index = pandas_index(array, name)
+        if index is not None:
+            _write_labels(store, str(name), array[name].values, index.names)
     auxiliary = [name for name in written if name not in array.dims]
     if auxiliary:
         attributes["coordinates"] = " ".join(auxiliary)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..coordinates.file_variables import file_variable
 from ..disk_array import DiskArray
 from ..layout import Layout
+from ..libraries.dask_arrays import dask_array_in, loaded
 from ..libraries.dataset_names import name_in_file
 from ..libraries.sliced import is_frame
 from ..libraries.views import viewed_dataset
@@ -19,7 +22,10 @@ from ..stored_array import HDF5_KINDS
 from ..writing.names import RESERVED_NAMES, is_storable_name
 from ..zarr import store as zarr_store
 from .conventions import library_of
+from .labels import Unindexed
 from .stored_labels import StoredLabels, labels_of_variable
+
+logger = logging.getLogger("cqsa_arrays")
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
@@ -71,12 +77,43 @@ def is_generated(name: Any) -> bool:
     return bool(_GENERATED.match(str(name)))
 
 
-def indexes_of(array: Any) -> list[Any]:
-    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays."""
-    if library_of(array) == "xarray" and hasattr(type(array), "indexes"):
-        indexes = array.indexes
-        return [indexes.get(name) for name in dimension_names(array) or ()]
+def indexes_of(array: Any, *, reorders_unindexed: bool = True) -> list[Any]:
+    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays.
+
+    A coordinate without a pandas index gives an index that is named ``Unindexed(reorders_unindexed)``.
+    """
+    if library_of(array) == "xarray" and hasattr(type(array), "xindexes"):
+        return [_labels_of(array, name, may_reorder=reorders_unindexed) for name in dimension_names(array) or ()]
     return list(array.axes) if is_frame(array) else []
+
+
+def pandas_index(array: Any, dimension: Any) -> Any:
+    """Return the pandas index of a dimension of a DataArray; None if it has no index, or one of another kind."""
+    index = array.xindexes.get(dimension)
+    if index is None:
+        return None
+    try:
+        return index.to_pandas_index()
+    except TypeError:
+        return None
+
+
+def _labels_of(array: Any, dimension: Any, *, may_reorder: bool = True) -> Any:
+    """Return the labels of a dimension of a DataArray, from its index or else its coordinate; None if it has none."""
+    index = pandas_index(array, dimension)
+    if index is not None:
+        return index
+    coordinate = array.coords.variables.get(dimension)
+    if coordinate is None or coordinate.dims != (dimension,):
+        return None
+    try:
+        index = loaded(coordinate).to_index().to_flat_index()
+        if index.dtype == object:
+            hash(tuple(index))  # labels must be hashable to be matched
+    except Exception as error:  # noqa: BLE001 - labels may be any objects, and must not end a call that needs none
+        logger.warning("the labels of %r are ignored, because they cannot be read or compared (%r)", dimension, error)
+        return None
+    return index.rename(Unindexed(may_reorder))
 
 
 def stored_labels_of(array: Any) -> list[StoredLabels | None]:
@@ -143,7 +180,7 @@ def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source:
     coords = {key: coord for key, coord in q.coords.items() if set(coord.dims) <= set(names[:-1])}
     if isinstance(last_axis_owner, xarray.DataArray):
         coords |= {key: coord for key, coord in last_axis_owner.coords.items() if coord.dims == names[-1:]}
-    result = xarray.DataArray(array, coords=coords, dims=names)
+    result = data_array(array, coords, names)
     tokens = names[q_source.layout.of_result.name.index("n")]
     _add_spanning_coordinates(result, q, None)
     if isinstance(v, xarray.DataArray):
@@ -160,8 +197,10 @@ def _add_spanning_coordinates(result: Any, owner: Any, tokens: Any) -> None:
     def is_shared(dimension: Any) -> bool:
         if owner.sizes[dimension] != result.sizes.get(dimension):
             return False
-        if dimension in owner.indexes and dimension in result.indexes:
-            return bool(owner.indexes[dimension].equals(result.indexes[dimension]))
+        labels = _labels_of(owner, dimension)
+        result_labels = _labels_of(result, dimension)
+        if labels is not None and result_labels is not None:
+            return bool(labels.equals(result_labels))
         return bool(dimension != tokens)
 
     for name, coordinate in owner.coords.variables.items():
@@ -202,7 +241,16 @@ def with_row_labels(array: Any, layout: Layout, q: Any, q_source: TokenSource, n
     dims = [names.get(axis, f"axis_{axis}") for axis in layout.name]
     # Drop scalar coordinates that have the name of a dimension.
     coords = {key: coord for key, coord in coords.items() if coord.dims or key not in dims}
-    return xarray.DataArray(array, coords, dims)
+    return data_array(array, coords, dims)
+
+
+def data_array(array: Any, coordinates: Mapping[Any, Any], dimensions: Sequence[Any]) -> Any:
+    """Return a result as a DataArray with these ``coordinates`` of its inputs."""
+    coordinates = dict(coordinates)
+    for name in coordinates.keys() & set(dimensions):
+        if dask_array_in(coordinates[name]) is not None:  # to index it, xarray would compute it on Dask's threads
+            coordinates[name] = loaded(coordinates[name].variable)
+    return sys.modules["xarray"].DataArray(array, coordinates, dimensions)
 
 
 def _name_by_axis(array: Any, source: TokenSource) -> dict[str, Any]:

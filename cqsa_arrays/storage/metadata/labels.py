@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -30,12 +31,32 @@ ROUNDING_OF_NUMBER = 1e-12
 ROUNDING_OF_FLOAT32 = 2.0**-22
 
 
+@dataclass(frozen=True, slots=True)
+class Unindexed:
+    """The name of an index that was made from a coordinate of xarray without one.
+
+    Such labels never stop a call, because releases up to 0.10.7 ignored them. Unless they ``may_reorder`` an input,
+    they only cause warnings.
+    """
+
+    may_reorder: bool
+
+
+def are_unindexed(labels: Any) -> bool:
+    """Whether these are the labels of a coordinate of xarray that has no pandas index."""
+    return isinstance(getattr(labels, "name", None), Unindexed)
+
+
+def _may_reorder(labels: Any) -> bool:
+    return labels.name.may_reorder if are_unindexed(labels) else hasattr(labels, "get_indexer")
+
+
 def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
     """Return the index of each ``wanted`` label in ``labels``.
 
-    Returns None unless both are pandas indexes with the same labels, each of which occurs once.
+    Returns None unless both are pandas indexes that may reorder an input, with the same labels, each once.
     """
-    if not all(hasattr(index, "get_indexer") for index in (labels, wanted)) or len(labels) != len(wanted):
+    if not (_may_reorder(labels) and _may_reorder(wanted)) or len(labels) != len(wanted):
         return None
     labels = _in_level_order(labels, wanted)
     labels, wanted = _in_one_precision(labels.to_flat_index(), wanted.to_flat_index())
@@ -159,6 +180,11 @@ def are_in_output(labels: Any) -> bool:
     return isinstance(labels, StoredLabels) and labels.is_in_output
 
 
+def never_refuse(labels: Any) -> bool:
+    """Whether a contradiction with these labels causes only a warning, because earlier releases accepted it."""
+    return are_in_output(labels) or are_unindexed(labels)
+
+
 def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> None:
     """Log the ``position_warning`` of two axes, or raise its error."""
     warning = position_warning(labels, wanted, argument, partner, of_features=of_features)
@@ -171,7 +197,7 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
 
     Labels contradict the positions if the axes have the same label in different places. A constant lag is allowed,
     because keys x[:-1] with values x[1:] are a forecast, but not in the names ``of_features``. A numbering that
-    restarts in each part contradicts only one that restarts in the same places. Those of outputs never do.
+    restarts in each part contradicts only one that restarts in the same places. See also ``never_refuse``.
     """
     window = first_difference(labels, wanted)
     if window is None:
@@ -195,7 +221,7 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
         return warning
     if (len(shifts) == 1 and not are_feature_names) or _has_constant_lag(sample, wanted_sample):
         return f"the labels of {argument}{place} are those of {partner}, shifted. They are paired by position"
-    if are_in_output(labels) or are_in_output(wanted):
+    if never_refuse(labels) or never_refuse(wanted):
         return warning
     remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
     for axis in (wanted, labels):

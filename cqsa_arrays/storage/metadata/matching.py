@@ -28,12 +28,13 @@ from .conventions import joined_variables, library_of
 from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
 from .labels import (
     are_equal,
-    are_in_output,
     are_positions,
+    are_unindexed,
     check_levels,
     check_positions,
     first_difference,
     has_same_labels,
+    never_refuse,
     permutation,
     warn_of_moved_labels,
 )
@@ -88,26 +89,29 @@ class _Axes:
         return "".join(reversed(backwards)) or self.letters
 
 
-def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any]:
+def match_arrays(arrays: Mapping[str, Any], layout: str | None, *, reorders_unindexed: bool = True) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name; those with named dimensions or labels as a ``MatchedArray``.
 
     Any further arrays have the axes of the result. Raises ArgumentError if the names do not determine the token axis,
-    or if labels contradict each other.
+    or if labels contradict each other. ``indexes_of`` explains ``reorders_unindexed``.
     """
     layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
-    axes = {name: _axes_of(array, name, layouts.get(name)) for name, array in arrays.items()}
+    axes = {name: _axes_of(array, name, layouts.get(name), reorders_unindexed) for name, array in arrays.items()}
     matched = dict(arrays)
     named = [name for name in axes if axes[name].letters]
     if named:
         if layout is None:
             _choose_query_axes(axes["q"], axes["k"])
         _match_names(axes)
+    has_unindexed = any(are_unindexed(labels) for name in "qk" for labels in axes[name].labels)
     for name in named:
         matched[name] = MatchedArray(arrays[name], Layout(axes[name].letters), _match_labels(axes, name))
     if "k" in named and arrays["v"] is not None:
         # If the heads or batch entries of k were reordered, those of v must have followed.
         reordered = matched["k"].positions.keys() & set("bh")
         if any(not are_equal(axes["v"].labels_of(letter), axes["k"].labels_of(letter)) for letter in reordered):
+            if has_unindexed and reorders_unindexed:  # such labels must not stop the call
+                return match_arrays(arrays, layout, reorders_unindexed=False)
             found = "heads or batch entries without the labels of k, which are in another order than those of q"
             expected = "labels that say which order it has"
             sentence = (
@@ -120,7 +124,7 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
 
 def match_rows(
     arrays: Mapping[str, Any], layouts: Mapping[str, str | Layout | None], labelled: Mapping[str, str],
-    features: Mapping[str, tuple[str, ...]],
+    features: Mapping[str, tuple[str, ...]], *, reorders_unindexed: bool,
 ) -> dict[str, Any]:  # fmt: skip
     """Return a ``MatchedArray`` for each of the ``arrays`` that has names or labels.
 
@@ -129,7 +133,7 @@ def match_rows(
     the same feature, it is reordered to match that axis. Letters are those of layouts: "d" is the last axis of the
     features, and "n" the one before it.
     """
-    axes_by_name = {name: _axes_of(array, name, layouts[name]) for name, array in arrays.items()}
+    axes_by_name = {name: _axes_of(array, name, layouts[name], reorders_unindexed) for name, array in arrays.items()}
     first_name, first_axes = next(iter(axes_by_name.items()))
     if layouts[first_name] is None:  # choose its axes by their names; there are no keys to compare with
         _choose_query_axes(first_axes, first_axes)
@@ -162,7 +166,7 @@ def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -
     Returns None to pair them by position. Axes with other labels may hold other quantities, so they are no error.
     """
     same_length = [(name, wanted) for name, wanted in earlier if len(wanted) == len(labels)]
-    same_length.sort(key=lambda axis: are_in_output(axis[1]))  # nothing is reordered to match an output
+    same_length.sort(key=lambda axis: never_refuse(axis[1]))  # earlier releases ignored these, so others go first
     for name, wanted in same_length:
         if has_same_labels(labels, wanted):
             return _reordering(labels, wanted, argument, f"{name}d")
@@ -171,31 +175,31 @@ def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -
     return None
 
 
-def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None) -> Any:
+def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None, *, reorders_unindexed: bool = True) -> Any:
     """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
-    return _rebuild(mask_or_score, _axes_of_both(q, k, layout))
+    return _rebuild(mask_or_score, _axes_of_both(q, k, layout, reorders_unindexed), reorders_unindexed)
 
 
 def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
     """Warn if a vector with a value for each head, which is used by position, has other labels than q and k."""
-    _compared(array, argument, ("qh",), _axes_of_both(q, k, layout))
+    _compared(array, argument, ("qh",), _axes_of_both(q, k, layout, reorders_unindexed=False))
 
 
-def _axes_of_both(q: Any, k: Any, layout: str | None) -> dict[str, _Axes]:
+def _axes_of_both(q: Any, k: Any, layout: str | None, reorders_unindexed: bool) -> dict[str, _Axes]:
     """Return the axes of q and k by name, with the letters that a call gives them."""
-    axes = {"q": _axes_of(q, "q", layout), "k": _axes_of(k, "k", layout)}
+    axes = {"q": _axes_of(q, "q", layout, reorders_unindexed), "k": _axes_of(k, "k", layout, reorders_unindexed)}
     if layout is None:
         _choose_query_axes(axes["q"], axes["k"])
     axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
     return axes
 
 
-def _rebuild(value: Any, axes: Mapping[str, _Axes]) -> Any:
+def _rebuild(value: Any, axes: Mapping[str, _Axes], reorders_unindexed: bool) -> Any:
     """Rebuild a mask or score, and those nested in it, from aligned arguments. Other values are returned unchanged."""
     recipe = recipe_of(value)
     if recipe is None:
         return value
-    arguments = {name: _rebuild(argument, axes) for name, argument in recipe.arguments.items()}
+    arguments = {name: _rebuild(argument, axes, reorders_unindexed) for name, argument in recipe.arguments.items()}
     if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
         # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
         ids = arguments["query_ids"]
@@ -204,9 +208,12 @@ def _rebuild(value: Any, axes: Mapping[str, _Axes]) -> Any:
             arguments["key_ids"] = ids
     for name, partners in recipe.partners.items():
         array: Any = arguments.get(name)
-        if has_labels(array) and array.ndim:
-            matched = _compared if recipe.by_position else _aligned
-            arguments[name] = matched(array, name, partners[-array.ndim :], axes)
+        if not (has_labels(array) and array.ndim):
+            continue
+        if recipe.by_position:
+            arguments[name] = _compared(array, name, partners[-array.ndim :], axes)
+        else:
+            arguments[name] = _aligned(array, name, partners[-array.ndim :], axes, reorders_unindexed)
     return recipe.function(**arguments)
 
 
@@ -223,17 +230,18 @@ def _compared(array: Any, argument: str, partners: tuple[str, ...], axes: Mappin
     return read_whole(array, argument)
 
 
-def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
+def _aligned(
+    array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes], reorders_unindexed: bool
+) -> np.ndarray:
     """Return the values of a small labelled array, with each axis in the order of its partner in ``partners``."""
     if dimension_names(array) == tuple(axes[partner[0]].name_of(partner[1]) for partner in reversed(partners)):
         array = array.T
     values = read_whole(array, argument)
-    for axis, (labels, partner) in enumerate(zip(indexes_of(array), partners, strict=True)):
+    indexes = indexes_of(array, reorders_unindexed=reorders_unindexed)
+    for axis, (labels, partner) in enumerate(zip(indexes, partners, strict=True)):
         name = partner[0]
         letter = partner[1]
-        own_labels = axes[name].labels_of(letter)
-        yields_to_keys = own_labels is None or (are_in_output(own_labels) and axes["k"].labels_of(letter) is not None)
-        if letter != "n" and yields_to_keys:
+        if letter != "n" and _yields_to_keys(axes[name].labels_of(letter), axes["k"].labels_of(letter)):
             name = "k"  # q and k share all axes but the tokens
         # If the partner is from xarray or a file, the default index of pandas gives positions, not labels.
         if is_frame(array) and axes[name].names and are_positions(labels):
@@ -244,7 +252,14 @@ def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping
     return values
 
 
-def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
+def _yields_to_keys(labels: Any, key_labels: Any) -> bool:
+    """Whether a parameter follows the ``key_labels`` of an axis rather than these ``labels`` of its partner."""
+    if labels is None:
+        return True
+    return never_refuse(labels) and key_labels is not None and permutation(key_labels, labels) is None
+
+
+def _axes_of(array: Any, argument: str, layout: str | Layout | None, reorders_unindexed: bool) -> _Axes:
     """Return the axes of an input; empty ones if it has no names or labels."""
     check_open(array, argument)
     if isinstance(array, DiskArray) and array.stored.has_parts:
@@ -252,7 +267,7 @@ def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
     if library_of(array) == "netCDF4" and len(joined_variables(array)) > 1:
         check_joined_variables(joined_variables(array), argument)
     names = dimension_names(array) or ()
-    labels = indexes_of(array)
+    labels = indexes_of(array, reorders_unindexed=reorders_unindexed)
     if not (names or labels):
         return _Axes()
     if has_labels(array):  # only its rank decides its layout, so it need not be opened
@@ -372,6 +387,8 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
         indices = _reordering(labels, wanted, argument, partner)
         if indices is not None:
             positions[letter] = indices
+            if are_unindexed(labels):  # later inputs must not be refused because of them
+                wanted = labels[indices]
             input_axes.labels[input_axes.letters.index(letter)] = wanted
     return positions
 

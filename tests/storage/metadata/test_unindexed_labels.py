@@ -1,0 +1,131 @@
+"""Coordinates of xarray without a pandas index are labels too, but never stop a call."""
+
+import numpy as np
+import pandas as pd
+import pytest
+import xarray as xr
+from support.cases.dense import assert_close
+from support.cases.storage_files import normal
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.distributed.copies import VALUES, Copies
+
+N = 6
+X = normal((N, N, N), "f8")
+DIMS = ("head", "time", "feature")
+INDEXED = xr.DataArray(X, {name: 10 * np.arange(N) for name in DIMS}, DIMS)
+PLAIN = INDEXED.drop_indexes(DIMS)
+EXPECTED = cqsa.attention(X, X, X)
+BY_POSITION = "They are paired by position"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def flipped(array, dimension):
+    return array.isel({dimension: slice(None, None, -1)})
+
+
+def with_labels(dimension, labels):
+    return INDEXED.assign_coords({dimension: labels}).drop_indexes(DIMS)
+
+
+@pytest.mark.parametrize(("k", "v"), [(PLAIN, PLAIN), (INDEXED, PLAIN), (PLAIN, INDEXED)])
+@pytest.mark.parametrize("out", [None, "out.h5"])
+def test_a_reversed_v_is_matched(k, v, out, caplog):
+    assert_close(np.asarray(cqsa.attention(k, k, flipped(v, "time"), out=out)), EXPECTED)
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("dimension", ["head", "feature"])
+def test_a_reversed_k_is_matched(dimension):
+    assert_close(cqsa.attention(PLAIN, flipped(PLAIN, dimension), PLAIN).values, EXPECTED)
+
+
+def test_ids_and_weights_are_matched():
+    ids = PLAIN.time // 30 * (PLAIN.time > 30)
+    out = cqsa.attention(PLAIN, PLAIN, PLAIN, mask=cqsa.segments(flipped(ids, "time")))
+    assert_close(out.values, cqsa.attention(X, X, X, mask=cqsa.segments(ids.values)))
+    weight = PLAIN[0].rename(time="output")
+    assert_close(cqsa.linear(PLAIN, flipped(weight, "feature")).values, X @ X[0].T)
+
+
+def test_bandwidths_follow_k_if_q_has_other_labels():
+    bandwidths = pd.Series(1.0 + np.arange(N), INDEXED.feature.values)
+    q = with_labels("feature", np.arange(N) + 100)
+    out = cqsa.attention(q, INDEXED, INDEXED, score=cqsa.gaussian(bandwidths[::-1]))
+    assert_close(out.values, cqsa.attention(X, X, X, score=cqsa.gaussian(bandwidths.values)))
+
+
+UNMATCHED = {
+    "repeated labels": (PLAIN, PLAIN, with_labels("time", [50, 0, 0, 20, 10, 30])),
+    "beside an index": (PLAIN, INDEXED, with_labels("time", [50, 0, 0, 20, 10, 30])),
+    "v cannot follow the heads of k": (PLAIN, flipped(PLAIN, "head"), X),
+    "v contradicts the heads of k": (INDEXED, flipped(PLAIN, "head"), INDEXED.assign_coords(head=[50, 0, 0, 9, 8, 7])),
+}
+
+
+@pytest.mark.parametrize("arrays", UNMATCHED.values(), ids=UNMATCHED)
+def test_labels_that_cannot_be_matched_warn(arrays, caplog):
+    assert_close(cqsa.attention(*arrays).values, cqsa.attention(*map(np.asarray, arrays)))
+    assert BY_POSITION in caplog.text
+
+
+def test_a_file_beside_other_labels_warns(caplog):
+    flipped(INDEXED, "time").to_dataset(name="v").to_netcdf("v.nc")
+    assert_close(cqsa.attention(PLAIN, PLAIN, "v.nc:/v").values, cqsa.attention(X, X, X[:, ::-1]))
+    assert BY_POSITION in caplog.text
+
+
+def test_patches_with_other_labels_warn(caplog):
+    cqsa.attention(*(cqsa.patches(array, 1) for array in (PLAIN[0], PLAIN[0], flipped(PLAIN[0], "time"))))
+    assert BY_POSITION in caplog.text
+
+
+def test_a_job_keeps_the_order_in_which_earlier_releases_hashed_its_inputs(caplog):
+    out = cqsa.attention(PLAIN, PLAIN, flipped(PLAIN, "time"), out="out.h5", options=cqsa.Options(durable=True))
+    assert_close(out[...], cqsa.attention(X, X, X[:, ::-1]))
+    assert BY_POSITION in caplog.text
+
+
+def test_gradients_in_a_file_keep_the_order_of_their_inputs(caplog):
+    gradients = cqsa.attention_backward(PLAIN, PLAIN, flipped(PLAIN, "time"), X, out="out.h5")
+    for gradient, expected in zip(gradients, cqsa.attention_backward(X, X, X[:, ::-1], X), strict=True):
+        assert_close(gradient[...], expected)
+    assert BY_POSITION in caplog.text
+
+
+def test_labels_that_cannot_be_compared_are_ignored(caplog):
+    labels = np.array([{i} for i in range(N)])
+    k = xr.DataArray(X, xr.Coordinates({"time": ("time", labels)}, indexes={}), DIMS)
+    assert_close(cqsa.attention(X, k, flipped(k, "time")), cqsa.attention(X, X, X[:, ::-1]))
+    assert "the labels of 'time' are ignored" in caplog.text
+
+
+class OtherIndex(xr.Index):
+    """Like NDPointIndex, it cannot be converted to an index of pandas."""
+
+    @classmethod
+    def from_variables(cls, variables, *, options):
+        return cls()
+
+    def equals(self, other, **_):
+        return True
+
+
+@pytest.mark.parametrize("indexed", ["time", "height"])
+def test_another_kind_of_index(indexed):
+    array = PLAIN.assign_coords(height=("time", np.arange(N)), gain=(("time", "feature"), X[0]))
+    k = array.set_xindex(indexed, OtherIndex)
+    v = flipped(array, "time").set_xindex(indexed, OtherIndex)
+    out = cqsa.attention(k, k, v)
+    assert_close(out.values, EXPECTED)
+    np.testing.assert_array_equal(out.gain, X[0])
+    np.testing.assert_array_equal(cqsa.top_k(k, k, 2)[0].height, np.arange(N))
+    assert_close(cqsa.attention(k, k, v, out="out.h5")[...], EXPECTED)
+
+    copy = Copies().place_of(k, "k", cqsa.attention.request(k, k, k, out="copied.h5"))
+    assert copy.endswith(VALUES)
+    np.testing.assert_array_equal(cqsa.open(copy)[...], X)
