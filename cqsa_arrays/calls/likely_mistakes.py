@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from .bandwidth_order import warn_of_bandwidth_order
+from .doubtful_arrays import warn_of_doubtful_arrays
 from .large_integers import points_among, warn_of_rounded_points
 from .masks import warn_of_missing_batch
 from .query_columns import warn_of_query_columns
@@ -22,6 +23,7 @@ def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
     request = checked.request
     refuse_booleans_as_bias(checked)
     warn_of_lost_signs(checked)
+    warn_of_doubtful_arrays(request.arrays)
     warn_of_missing_batch(request, checked.inputs)
     warn_of_query_columns(checked)
     warn_of_wide_output(call, checked)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import named_array
+from ..calls.doubtful_arrays import warn_of_doubtful_arrays
 from ..calls.input_files import protect_places
 from ..calls.masks import checked_mask, with_arrays
 from ..calls.parts import takes_call_layout, with_parts_opened
@@ -18,6 +20,7 @@ from ..scoring.masking.condition import Condition
 from ..storage import DiskArray, dataset, place_of
 from ..storage.flat import raw
 from ..storage.grids.patches import Patches, cells_of
+from ..storage.inputs import MASKS
 from ..storage.layout import NO_LAYOUT, TOKENS_FIRST, Layout
 from ..storage.libraries.host import base_memmap
 from ..storage.libraries.places import FileRegion, places_behind
@@ -42,7 +45,10 @@ def in_files(request: Request, copies: Copies) -> Request:
         return named_array(place or array, argument, layout, request.options)
 
     request = with_parts_opened(request)
-    _protect_copied_files(request)
+    request = replace(request, mask=checked_mask(request.mask))  # so that the user's function is called only once
+    given = _given_arrays(request)
+    warn_of_doubtful_arrays(given)  # workers see only the copies
+    _protect_copied_files(request, given.values())
     inputs = {}
     for spec in request.reduction.all_inputs:
         if spec.made_by is not None and spec.name not in request.arrays:  # an earlier pass computes it
@@ -58,14 +64,16 @@ def in_files(request: Request, copies: Copies) -> Request:
     return replace(request.with_arrays(inputs), mask=mask, bias=open_array(request.bias, "bias"))
 
 
-def _protect_copied_files(request: Request) -> None:
+def _given_arrays(request: Request) -> dict[str, Any]:
+    """Return the arrays of ``request`` by name, with those in its checked mask."""
+    parts = request.mask.arrays if isinstance(request.mask, Condition) else []
+    return request.arrays | {name: part.array for name, part in zip(MASKS, parts, strict=False)}
+
+
+def _protect_copied_files(request: Request, arrays: Iterable[Any]) -> None:
     """Raise ArgumentError if the output may not replace a file behind a copied array. Workers see only the copies."""
     if not os.path.exists(request.out):
         return
-    arrays = list(request.arrays.values())
-    mask = checked_mask(request.mask)
-    if isinstance(mask, Condition):
-        arrays += [given.array for given in mask.arrays]
     places: list[FileRegion] = []
     for array in map(cells_of, arrays):
         if is_copied(array):

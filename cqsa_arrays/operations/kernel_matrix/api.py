@@ -14,6 +14,7 @@ import numpy as np
 
 from ...calls.arguments import named_array
 from ...calls.bandwidth_order import warn_of_bandwidth_order
+from ...calls.doubtful_arrays import warn_of_doubtful_arrays
 from ...calls.grids import patches_refusal
 from ...calls.large_integers import warn_of_rounded_points
 from ...calls.missing_values import filled_inputs, missing_places
@@ -174,6 +175,7 @@ class KernelMatrix(Operator):
     def _multiply(self, vectors: Vectors, axis: int) -> Array:
         """Multiply each of the ``vectors``, which lie along ``axis``."""
         vectors.check_labels(axis, self._columns)
+        warn_of_doubtful_arrays({vectors.name: vectors.given})
         product = self._products.multiply(vectors, axis, transposed=self._is_transposed)
         _, *other_axes = vectors.array.swapaxes(0, axis).shape
         return vectors.for_caller(product.reshape(self.shape[0], *other_axes).swapaxes(0, axis))
@@ -267,6 +269,7 @@ def matrix_of(request: Request) -> KernelMatrix:
         products = Products(checked)
         _warn_of_missing_points(checked)
         warn_of_lost_signs(checked, _NAMES)
+        warn_of_doubtful_arrays({"x": x, "y": y})
         warn_of_rounded_points(request.score, {own_name: checked.inputs[name] for name, own_name in _NAMES.items()})
         warn_of_bandwidth_order(request.score, checked.inputs.k, _NAMES["q"], _NAMES["k"])
         rows = axis_of_points(named_array(x, "x", None, options))

@@ -228,6 +228,12 @@ def check_zero_fill(array: Any, argument: str) -> None:
     logger.warning("%s is %s; its zeros are used as data. %s", argument, found, remedy)
 
 
+def zero_fill_attributes(array: Any) -> list[str]:
+    """Return the names of the unapplied attributes of ``array`` that mark its zeros as missing."""
+    fills = {name: value for name, value in unapplied_attributes(array).items() if normalize(name) in FILLS}
+    return [name for name, value in fills.items() if is_mark(name, value) and 0 in np.asarray(value, np.float64)]
+
+
 def refuse_attributes(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
     """Raise ArgumentError for these ``attributes`` of ``array``, if there are any."""
     if not attributes:

@@ -39,8 +39,11 @@ def conversion_advice(value: Any, argument: str) -> str:
         return f"Pass its voxels: {argument}.data."
     if library_of(value) == "tifffile" and hasattr(kind, "asarray"):
         return f"Pass its pixels: {argument}.asarray()."
-    if hasattr(kind, "to_dask_array"):  # a data frame of Dask
-        return f"Pass {argument}.to_dask_array(lengths=True)."
+    if hasattr(kind, "to_dask_array"):  # a data frame of Dask, whose rows may have another order in each compute
+        return (
+            f"Pass {argument}.persist().to_dask_array(lengths=True). If several inputs come from one table, convert"
+            " that table once, and pass columns of its array."
+        )
     if _holds_arrays(value):
         return f"Pass one of its arrays: {argument}[name]."
     if hasattr(kind, "__array__") or isinstance(value, (array.array, deque, memoryview)):
