@@ -9,7 +9,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from support.cases import paged_jobs
+from support.cases import paged_jobs, token_vector_jobs
 from support.cases.dense import dense
 from support.random_calls.launches import record_launches
 from support.release_marks import marks_of
@@ -172,3 +172,23 @@ def test_a_job_whose_keys_are_divided_goes_on_dividing_them(unpack, monkeypatch,
     np.testing.assert_allclose(results_in("out.h5"), results_in("finished.h5"), rtol=1e-5, atol=1e-5)
     exact = exact_output_of_paged_job("few-queries")
     np.testing.assert_allclose(out[...], exact, rtol=0, atol=2e-3 * np.abs(exact).max())
+
+
+def test_a_job_with_a_long_bias_of_the_keys_resumes_within_its_budgets(unpack, caplog):
+    unpack("90071422-gpu-token-vectors", "window-bias")
+    token_vector_jobs.write_inputs("window-bias")
+    status = cqsa.status("out.h5")
+    assert 0 < status.done_pairs < status.pairs
+    caplog.set_level(logging.WARNING)
+
+    out = cqsa.resume("out.h5")
+
+    (warning,) = other_warnings(caplog)  # a plan above its budget would be another
+    assert "begun with cqsa_arrays 0.10.7" in warning
+    with h5py.File("out.h5") as file, h5py.File("finished.h5") as finished:
+        plan = json.loads(file.attrs["plan"])
+        released_budget = json.loads(finished.attrs["plan"])["budget"]
+    assert plan["device"] == "cuda:0"
+    assert plan["memory_bytes"] <= released_budget["memory_bytes"]
+    np.testing.assert_allclose(out[...], token_vector_jobs.exact_output("window-bias"), rtol=0, atol=2e-5)
+    assert cqsa.verify("out.h5", rows=4).passed

@@ -35,7 +35,7 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    is_reworded = release in ("ebf2623", "d855171", "7d336ff", "83d580b8", "739947ea", "ad568036")
+    is_reworded = release in ("ebf2623", "d855171", "7d336ff", "83d580b8", "739947ea", "ad568036", "90071422")
     wording = "does not fit in 1 B" if is_reworded else "does not fit 1 B"
     assert wording in str(values["error"])
 
@@ -122,7 +122,9 @@ def assert_contains(now, then):
         assert now == then
 
 
-@pytest.mark.parametrize(("release", "classes"), [("7d336ff", 6), ("83d580b8", 7), ("739947ea", 7), ("ad568036", 7)])
+@pytest.mark.parametrize(
+    ("release", "classes"), [("7d336ff", 6), ("83d580b8", 7), ("739947ea", 7), ("ad568036", 7), ("90071422", 7)]
+)
 def test_failed_reports_keep_their_lines_and_keys(release, classes):
     stored = values_of(release)["failed reports"]
     assert len({type(report) for report, _, _ in stored}) == classes
