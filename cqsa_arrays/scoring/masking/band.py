@@ -51,8 +51,10 @@ class Band(IntervalMask):
         """The upper bound."""
 
     def bounds(self, rows: Range) -> NDArray[np.int64]:
-        tokens = np.arange(rows.start, rows.stop)
-        return np.stack([line.at + line.slope * tokens for line in (self.low, self.high)])
+        bounds = np.empty((2, len(rows)), np.int64)
+        for side, line in enumerate((self.low, self.high)):
+            bounds[side] = np.arange(line.of(rows.start), line.of(rows.stop)) if line.slope else line.at
+        return bounds
 
     def runs(self, rows: Range) -> tuple[Range, ...]:
         seeing = self._rows_with_keys(rows)

@@ -56,11 +56,11 @@ def simplified(pieces: Table) -> Table:
 
 def bounds(pieces: Table, rows: Range) -> Integers:
     """Return the first key of each row, and the one after its last: (2, tables, rows)."""
-    counts = np.minimum(ends(pieces), rows.stop) - np.maximum(pieces[START], rows.start)
-    shape = 4, len(first_pieces(pieces)), len(rows)
-    low, low_slope, high, high_slope = np.repeat(pieces[1:], counts.clip(0), axis=1).reshape(shape)
-    tokens = np.arange(rows.start, rows.stop)
-    return np.stack([low + low_slope * tokens, high + high_slope * tokens])
+    first_rows = np.maximum(pieces[START], rows.start)
+    counts = np.minimum(ends(pieces), rows.stop) - first_rows
+    kept = np.flatnonzero(counts > 0)
+    all_bounds = tables.bounds_of_pieces(pieces.take(kept, axis=1), first_rows[kept], counts[kept])
+    return all_bounds.reshape(2, len(first_pieces(pieces)), len(rows))
 
 
 class Rectangles(NamedTuple):

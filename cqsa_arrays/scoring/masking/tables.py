@@ -80,11 +80,32 @@ def _with_ends(parts: Iterable[Table]) -> Iterator[tuple[Table, Table]]:
 
 def bounds(table: Table, rows: Range) -> NDArray[np.int64]:
     """Return the first key of each row, and the one after its last: (2, rows)."""
-    pieces, ends = _pieces_within([table], rows)
-    counts = ends - np.maximum(pieces[START], rows.start)
-    low, low_slope, high, high_slope = np.repeat(pieces[1:], counts, axis=1)
-    tokens = np.arange(rows.start, rows.stop)
-    return np.stack([low + low_slope * tokens, high + high_slope * tokens])
+    if not len(rows):
+        return np.empty((2, 0), np.int64)
+    first, last = table[START].searchsorted((rows.start + 1, rows.stop))
+    pieces = table[:, first - 1 : last]
+    borders = np.append(pieces[START], rows.stop)
+    borders[0] = rows.start
+    return bounds_of_pieces(pieces, borders[:-1], borders[1:] - borders[:-1])
+
+
+def bounds_of_pieces(pieces: Table, first_rows: Table, counts: Table) -> NDArray[np.int64]:
+    """Return the ``bounds`` of ``counts`` rows of each piece, from its ``first_rows`` on. No count may be 0.
+
+    A GPU waits for the bounds of millions of rows, and new memory takes longer than arithmetic. So the result is the
+    only array of rows: it first gets the step from each row to the next, and then their running sum.
+    """
+    offsets = pieces[LOW[0] :: 2]
+    slopes = pieces[LOW[1] :: 2]
+    jumps = offsets + slopes * first_rows
+    last_bounds = jumps + slopes * (counts - 1)
+    jumps[:, 1:] -= last_bounds[:, :-1]
+
+    steps = slopes.repeat(counts, axis=1)
+    places = counts.cumsum() - counts
+    steps[0, places] = jumps[0]
+    steps[1, places] = jumps[1]
+    return steps.cumsum(axis=1, out=steps)
 
 
 def rectangles(layers: Sequence[Table], rows: Range) -> tuple[Table, Table, Table]:
