@@ -241,7 +241,7 @@ def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
     except BudgetError as error:  # the budget may have been enough for the release that began the job
         record = earlier_job(request)
         if record is None:
-            raise with_chunk_advice(error, checked.inputs) from None
+            raise with_chunk_advice(error, checked.inputs, on_gpu=gpu is not None) from None
         lean = with_reads(problem, checked.inputs, gpu, has_room=False)
         plan = adopted_plan(lean, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
