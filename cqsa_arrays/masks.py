@@ -20,11 +20,12 @@ from .scoring.masking.entry_segments import segments_of_entries
 from .scoring.masking.head_masks import head_masks
 from .scoring.masking.intervals import MAX_REACH, Causal, Window
 from .scoring.masking.patterns import first_tokens, visible_blocks
-from .scoring.masking.segment_ids import remember_ids
+from .scoring.masking.segment_ids import RunsOfIds, remember_ids
 from .scoring.ranges import Range
 from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
 from .storage.opening.advice import segment_advice
+from .storage.opening.integer_blocks import blocks_of, opened_integers
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 from .system.untraced import untraced
@@ -217,19 +218,21 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """
     queries = _ids(query_ids, "query_ids")
     keys = queries if key_ids is None else _ids(key_ids, "key_ids")
-    _batch_size(query_ids=queries, key_ids=keys)  # refuses different ones
+    _batch_size(query_ids=queries.shape[0], key_ids=keys.shape[0])  # refuses different ones
     intervals, is_exact = segments_of_entries(queries, keys)
     if is_exact:
         if not has_one_layer(intervals):  # beside a window in a grid, kernels compare the ids instead
             remember_ids(intervals, queries, keys)
         return intervals
     # The intervals also hold keys of other segments. A condition hides these, by comparing the ids of each pair.
-    all_ids = np.union1d(queries, keys)
+    all_ids = np.union1d(queries.ids, keys.ids)
 
-    def segment_of(ids: NDArray[np.int64], token: str) -> Node:
+    def segment_of(runs: RunsOfIds, token: str) -> Node:
         """Return the formula that looks up the rank of a token's id. A float holds a rank exactly, but not every id."""
-        index = token if len(ids) == 1 else ("add", token, ("multiply", "batch", float(ids.shape[1])))
-        return "table", index, Table(np.searchsorted(all_ids, ids.ravel()))
+        batch, tokens = runs.shape
+        index = token if batch == 1 else ("add", token, ("multiply", "batch", float(tokens)))
+        ranks = runs._replace(ids=np.searchsorted(all_ids, runs.ids))
+        return "table", index, Table(ranks.array().ravel())
 
     return Condition(("equal", segment_of(queries, "query"), segment_of(keys, "key")), intervals)
 
@@ -393,7 +396,7 @@ def _whole_numbers(allowed: Range, remedy: str, **values: Any) -> dict[str, Any]
         if array.ndim != 1 or not len(array):
             expected = "a whole number, or one for each batch entry"
             raise ArgumentError(name, f"an array of shape {array.shape}", expected, _COUNTS_ADVICE)
-    batch = _batch_size(**arrays) if arrays else 1
+    batch = _batch_size(**{name: len(array) for name, array in arrays.items()}) if arrays else 1
 
     checked: dict[str, Any] = {}
     for name, value in values.items():
@@ -415,21 +418,25 @@ def _is_array(value: object) -> bool:
     return getattr(value, "ndim", 0) > 0 or bool(getattr(value, "shape", ()))
 
 
-def _ids(ids: Any, argument: str) -> NDArray[np.int64]:
-    """Return ids as (batch, tokens)."""
+def _ids(ids: Any, argument: str) -> RunsOfIds:
+    """Return the runs of ids (batch, tokens). The ids are read in blocks, because they may not fit in memory."""
     remedy = segment_advice(argument)
     if isinstance(ids, (str, os.PathLike)):  # NumPy would number the name of the file
         remedy = f"Read the labels from their file into an array. {remedy}"
-    array = as_integers(ids, argument, remedy)
-    if array.ndim not in (1, 2) or not array.size:
-        expected = "one id for each token, in the shape (tokens,) or (batch, tokens)"
-        raise ArgumentError(argument, f"an array of shape {array.shape}", expected)
-    return array if array.ndim == 2 else array[None]
+    with opened_integers(ids, argument, remedy) as array:
+        shape = tuple(array.shape)
+        if len(shape) not in (1, 2) or 0 in shape:
+            expected = "one id for each token, in the shape (tokens,) or (batch, tokens)"
+            raise ArgumentError(argument, f"an array of shape {shape}", expected)
+        blocks = blocks_of(array)
+        if len(shape) == 1:
+            shape = (1, *shape)
+            blocks = (((Range(0, 1), *box), block[None]) for box, block in blocks)
+        return RunsOfIds.of_blocks(shape, blocks)
 
 
-def _batch_size(**arrays: NDArray[Any]) -> int:
-    """Return the number of batch entries of ``arrays``; an array with a single entry fits any number."""
-    sizes = {name: len(array) for name, array in arrays.items()}
+def _batch_size(**sizes: int) -> int:
+    """Return the number of batch entries of arguments with these ``sizes``; a single entry fits any number."""
     if len(set(sizes.values()) - {1}) > 1:
         found = " and ".join(map(str, sizes.values()))
         sentence = f"they have different numbers of batch entries, {found}"

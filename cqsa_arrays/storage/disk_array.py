@@ -147,7 +147,11 @@ class DiskArray:
 
     def read_parameter(self) -> np.ndarray:
         """Return all values. Integers keep their type, even if they have a fill value: none of them may be missing."""
-        return self._with_encodings(Encoding.as_integers)._values(...)
+        return self.parameter_reader()(...)
+
+    def parameter_reader(self) -> Callable[[Any], np.ndarray]:
+        """Return a function that reads a slice as ``read_parameter`` reads all values."""
+        return self._with_encodings(Encoding.as_integers)._values
 
     def _with_encodings(self, change: Callable[[Encoding], Encoding]) -> DiskArray:
         return self._viewed_as(with_encodings(self.stored, change))

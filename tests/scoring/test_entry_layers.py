@@ -23,8 +23,8 @@ from cqsa_arrays.scoring.masking.condition import Condition, causal_offsets, int
 from cqsa_arrays.scoring.masking.edges import edges_of, is_scattered
 from cqsa_arrays.scoring.masking.entry_layers import EntryLayers
 from cqsa_arrays.scoring.masking.head_masks import HeadMasks
-from cqsa_arrays.scoring.masking.patterns import common_segments
-from cqsa_arrays.scoring.masking.segment_ids import factors_of
+from cqsa_arrays.scoring.masking.segment_ids import RunsOfIds, factors_of
+from cqsa_arrays.scoring.masking.segment_intervals import common_segments
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.system.caches import clear_plan_caches
 
@@ -35,6 +35,10 @@ def random_ids(rng, batch, tokens, is_sorted):
     ids = rng.integers(0, rng.integers(1, 6), (batch, tokens))
     is_sorted = is_sorted | (rng.random((batch, 1)) < 0.2)
     return np.where(is_sorted, np.sort(ids), ids) * 10**17 - 3
+
+
+def segments_of_entry(entry, *ids):
+    return common_segments(*(RunsOfIds.of(each[None, entry % len(each)]) for each in ids))
 
 
 def random_segments(rng, queries, keys):
@@ -78,7 +82,7 @@ def random_masks(seed):
     queries, keys = map(int, rng.integers(1, 280 if seed % 5 == 0 else 20, 2))
     queries = keys if rng.random() < 0.5 else queries
     ids = random_segments(rng, queries, keys)
-    listed, _ = per_head(lambda entry, _: common_segments(*(each[entry % len(each)] for each in ids)), BATCH, 1)
+    listed, _ = per_head(lambda entry, _: segments_of_entry(entry, *ids), BATCH, 1)
     factors = [random_factor(rng, queries, keys) for _ in range(rng.integers(3))]
     place = rng.integers(len(factors) + 1)
     masks = [mask for mask, _ in factors]
@@ -285,7 +289,7 @@ def test_inexact_intervals_of_several_tiles_are_those_of_each_entry():
     # Two ids take turns in each quarter of the tokens. Queries and keys have these quarters in different orders.
     turns = np.arange(512) // 3 % 2
     query_ids, key_ids = 2 * rng.integers(0, 3, (2, 40, 4)).repeat(128, axis=2) + turns
-    listed, _ = per_head(lambda entry, _: common_segments(query_ids[entry], key_ids[entry]), 40, 1)
+    listed, _ = per_head(lambda entry, _: segments_of_entry(entry, query_ids, key_ids), 40, 1)
     intervals = cqsa.segments(query_ids, key_ids).intervals
     assert type(intervals) is EntryLayers
     assert intervals.to_dict() == listed.to_dict()

@@ -10,8 +10,9 @@ from ..ranges import Range
 from .algebra import per_head
 from .entry_layers import MAX_TABLE_PIECES, EntryLayers, JoinedLayers, entry_slices, of_intervals
 from .joined_tables import running_maximum
-from .patterns import FEW_LAYERS, MAX_LAYERS, MAX_WIDENING, TILE, Integers, Outline, common_segments
-from .segment_ids import Segments
+from .patterns import FEW_LAYERS, MAX_LAYERS, MAX_WIDENING, TILE, Integers, Outline
+from .segment_ids import RunsOfIds, Segments
+from .segment_intervals import common_segments
 from .table_parts import distinct
 from .tables import END
 
@@ -28,28 +29,27 @@ class _Runs(NamedTuple):
     ids: Integers
 
     @classmethod
-    def of(cls, ids: Integers) -> _Runs:
-        """Return the runs of ``ids`` (batch, tokens)."""
-        tokens = ids.shape[1]
-        is_start = np.ones(ids.shape, bool)
-        np.not_equal(ids[:, 1:], ids[:, :-1], out=is_start[:, 1:])
-        places = np.flatnonzero(is_start)
-        entries, starts = np.divmod(places, tokens)
-        return cls(entries, starts, starts + np.diff(places, append=ids.size), ids[entries, starts])
+    def of(cls, runs: RunsOfIds) -> _Runs:
+        batch, tokens = runs.shape
+        entries, starts = np.divmod(runs.starts, tokens)
+        return cls(entries, starts, starts + np.diff(runs.starts, append=batch * tokens), runs.ids)
 
 
-def segments_of_entries(query_ids: Integers, key_ids: Integers) -> Outline:
-    """Return ``common_segments`` of each batch entry. The ids are (batch, tokens); a batch of 1 is broadcast."""
-    batch = max(len(query_ids), len(key_ids))
+def segments_of_entries(queries: RunsOfIds, keys: RunsOfIds) -> Outline:
+    """Return ``common_segments`` of each batch entry. A batch of 1 is broadcast."""
+    batch = max(queries.shape[0], keys.shape[0])
     if batch == 1:
-        return common_segments(query_ids[0], key_ids[0])
-    runs = max(_mean_runs(query_ids), _mean_runs(key_ids))
-    query_ids = np.broadcast_to(query_ids, (batch, query_ids.shape[1]))
-    key_ids = np.broadcast_to(key_ids, (batch, key_ids.shape[1]))
+        return common_segments(queries, keys)
+
+    def segments_of_entry(entry: int, _head: int) -> Outline:
+        entries = Range(entry, entry + 1)
+        return common_segments(queries.of_entries(entries), keys.of_entries(entries))
+
+    runs = max(_mean_runs(queries), _mean_runs(keys))
     if runs > MAX_TABLE_PIECES:
-        return per_head(lambda entry, _: common_segments(query_ids[entry], key_ids[entry]), batch, 1)
-    parts = [_layers(query_ids[some.slice], key_ids[some.slice]) for some in entry_slices(batch, runs)]
-    return _outline(parts, query_ids.shape[1], key_ids.shape[1])
+        return per_head(segments_of_entry, batch, 1)
+    parts = [_layers(queries.of_entries(some), keys.of_entries(some)) for some in entry_slices(batch, runs)]
+    return _outline(parts, queries.shape[1], keys.shape[1])
 
 
 def segments_of_tables(segments: Segments, batch: int, queries: int, keys: int) -> Outline:
@@ -58,7 +58,7 @@ def segments_of_tables(segments: Segments, batch: int, queries: int, keys: int) 
     for entries in Range(0, batch).split(MAX_SLICE_TOKENS // max(1, queries, keys)):
         query_ids = segments.queries.of_entries(entries, Range(0, queries))
         key_ids = segments.keys.of_entries(entries, Range(0, keys))
-        parts.append(_layers(query_ids, key_ids))
+        parts.append(_layers(RunsOfIds.of(query_ids), RunsOfIds.of(key_ids)))
     return _outline(parts, queries, keys)
 
 
@@ -69,11 +69,11 @@ def _outline(parts: list[tuple[JoinedLayers, bool]], queries: int, keys: int) ->
     return Outline(EntryLayers(joined, (Range(queries, queries + 1), Range(keys, keys + 1))), is_exact)
 
 
-def _mean_runs(ids: Integers) -> int:
-    return 1 + int(np.count_nonzero(ids[:, 1:] != ids[:, :-1])) // len(ids)
+def _mean_runs(runs: RunsOfIds) -> int:
+    return len(runs.starts) // runs.shape[0]
 
 
-def _layers(query_ids: Integers, key_ids: Integers) -> tuple[JoinedLayers, bool]:
+def _layers(query_ids: RunsOfIds, key_ids: RunsOfIds) -> tuple[JoinedLayers, bool]:
     """Return the layers that ``common_segments`` gives to each entry, and whether all of them are exact."""
     rows = _Runs.of(query_ids)
     columns = _Runs.of(key_ids)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 from typing import NamedTuple, cast
 
@@ -18,7 +18,7 @@ from ..expressions.tree import Node, PackedTable, Table, variables_of
 from ..ranges import Range
 from .base import Mask
 from .intervals import PiecewiseMask
-from .patterns import Integers, consecutive, runs_of
+from .patterns import Integers, consecutive
 from .tables import END
 
 # Kernels compare ids as 32-bit integers.
@@ -147,15 +147,62 @@ def _linear_terms(node: Node) -> Counter[str] | None:
 
 
 class RunsOfIds(NamedTuple):
-    """Ids of the ``shape`` (batch, tokens), as the ``starts`` and ``ids`` of their runs in C order."""
+    """Ids of the ``shape`` (batch, tokens), as the ``starts`` and ``ids`` of their runs in C order.
+
+    Each batch entry starts a run. That does not hold in pickles of releases up to 0.10.7, which need only ``array``.
+    """
 
     shape: tuple[int, ...]
     starts: Integers
     ids: Integers
 
     @classmethod
-    def of(cls, ids: Integers) -> RunsOfIds:
-        return cls(ids.shape, *runs_of(ids.ravel()))
+    def of(cls, ids: np.ndarray) -> RunsOfIds:
+        """Return the runs of an array (batch, tokens) of any integers that int64 can hold."""
+        is_start = np.empty(ids.shape, bool)
+        is_start[:, :1] = True
+        np.not_equal(ids[:, 1:], ids[:, :-1], out=is_start[:, 1:])
+        starts = np.flatnonzero(is_start)
+        return cls(ids.shape, starts, ids.take(starts).astype(np.int64, copy=False))
+
+    @classmethod
+    def of_blocks(cls, shape: tuple[int, ...], blocks: Iterable[tuple[tuple[Range, ...], np.ndarray]]) -> RunsOfIds:
+        """Return the runs of an array (batch, tokens). ``blocks`` tile it in C order, each a box and its ids."""
+        tokens = shape[1]
+        all_starts = []
+        all_ids = []
+        last_ids = np.empty(shape[0], np.int64)  # of each entry, in the blocks so far
+        is_sorted = True
+        for (entries, columns), block in blocks:
+            _, starts, ids = cls.of(block)
+            if block.shape == shape:
+                return cls(shape, starts, ids)
+            if columns.start:  # the first run of an entry may continue that of the block before
+                first_runs = starts.searchsorted(np.arange(len(entries)) * len(columns))
+                continuing = first_runs[ids[first_runs] == last_ids[entries.slice]]
+                starts = np.delete(starts, continuing)
+                ids = np.delete(ids, continuing)
+            last_ids[entries.slice] = block[:, -1]
+            if len(entries) > 1 and len(columns) < tokens:  # other blocks lie between its entries
+                starts += starts // len(columns) * (tokens - len(columns))
+                is_sorted = False
+            all_starts.append(starts + (entries.start * tokens + columns.start))
+            all_ids.append(ids)
+        starts = np.concatenate(all_starts)
+        all_starts.clear()  # scattered ids have a run for each token
+        ids = np.concatenate(all_ids)
+        order = slice(None) if is_sorted else np.argsort(starts, kind="stable")
+        return cls(shape, starts[order], ids[order])
+
+    def of_entries(self, entries: Range) -> RunsOfIds:
+        """Return the runs of some batch entries, which are then counted from 0. A batch of 1 is broadcast."""
+        batch, tokens = self.shape
+        shape = len(entries), tokens
+        if batch == 1:
+            starts = np.arange(len(entries))[:, None] * tokens + self.starts
+            return RunsOfIds(shape, starts.ravel(), np.tile(self.ids, len(entries)))
+        first, last = self.starts.searchsorted((entries.start * tokens, entries.stop * tokens))
+        return RunsOfIds(shape, self.starts[first:last] - entries.start * tokens, self.ids[first:last])
 
     def array(self) -> Integers:
         """Return the id of each token, as ``Ids.of_array`` takes them."""
@@ -183,9 +230,9 @@ def factors_of(mask: Mask) -> Factors:
     return getattr(mask, "_factors", None) or Factors((), (mask,))
 
 
-def remember_ids(mask: Mask, query_ids: Integers, key_ids: Integers) -> None:
-    """Keep the ids (batch, tokens) in the ``mask`` that was made from them."""
-    vars(mask)["_factors"] = Factors(((RunsOfIds.of(query_ids), RunsOfIds.of(key_ids)),), ())
+def remember_ids(mask: Mask, query_ids: RunsOfIds, key_ids: RunsOfIds) -> None:
+    """Keep the ids in the ``mask`` that was made from them."""
+    vars(mask)["_factors"] = Factors(((query_ids, key_ids),), ())
 
 
 def with_factors(common: Mask, one: Mask, other: Mask) -> Mask:

@@ -19,8 +19,9 @@ from .condition import Condition, joined_by, parts_of, true_runs, windows_in
 from .entry_segments import MAX_SLICE_TOKENS, segments_of_tables
 from .grid import GridWindow
 from .intervals import Full, layered, piecewise
-from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, common_segments
-from .segment_ids import entry_segments_of
+from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline
+from .segment_ids import RunsOfIds, entry_segments_of
+from .segment_intervals import common_segments
 from .sorted_keys import keys_above, with_differences_as_intervals
 from .tables import END, NOTHING, bridged, table_of
 
@@ -214,7 +215,7 @@ def _of_comparison(name: str, a: Node, b: Node, queries: int, keys: int) -> Outl
         return None if intervals is None else Outline(intervals, True)
     sides = (values(side, Range(0, queries), Range(0, keys)) for side in (a, b))
     of_query, of_key = (side.ravel().astype(np.int64, copy=False) for side in sides)
-    return common_segments(of_query, of_key)
+    return common_segments(RunsOfIds.of(of_query[None]), RunsOfIds.of(of_key[None]))
 
 
 def _envelope(node: Node, queries: int, keys: int) -> Mask:

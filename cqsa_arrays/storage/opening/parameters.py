@@ -57,11 +57,16 @@ def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
     array([0, 0, 1])
     """
     array = read_whole(values, argument)
+    check_integers(array, argument, remedy)
+    return array.astype(np.int64)
+
+
+def check_integers(array: np.ndarray, argument: str, remedy: str) -> None:
+    """Raise ArgumentError unless ``array`` has integers that int64 can hold."""
     if array.dtype.kind not in "iu":
         raise ArgumentError(argument, _described(array), "integers", remedy)
     if array.dtype.kind == "u" and array.size and int(array.max()) > np.iinfo(np.int64).max:
         raise ArgumentError(argument, f"integers up to {array.max()}", "integers that int64 can hold", remedy)
-    return array.astype(np.int64)
 
 
 def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]:
@@ -101,7 +106,7 @@ def _real_number(value: Any) -> np.ndarray:
 def read_whole(values: Any, argument: str) -> np.ndarray:
     """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
     if isinstance(values, (str, os.PathLike)):
-        joined = _indirect_array(os.fspath(values), argument)
+        joined = indirect_array(os.fspath(values), argument)
         if joined is not None:
             return joined.read_parameter()
         path, name = resolve_reference(os.fspath(values), argument)
@@ -109,12 +114,12 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
             array = read_elements(path, name, argument)
             if array is not None:
                 return array
-        with _hdf5_dataset(path, name, argument) as dataset:
+        with hdf5_dataset(path, name, argument) as dataset:
             return _read_dataset(dataset, argument)
     check_open(values, argument)
     refuse_file_names(values, argument)
     if isinstance(values, DiskArray):
-        return (_joined_along_tokens(values, argument) if values.stored.kind == JOINED else values).read_parameter()
+        return (joined_along_tokens(values, argument) if values.stored.kind == JOINED else values).read_parameter()
     dataset_of_values = values if is_dataset(values) else viewed_dataset(values)
     if dataset_of_values is not None:
         require_sources(dataset_of_values, argument)
@@ -147,7 +152,8 @@ def _read_dataset(dataset: Any, argument: str) -> np.ndarray:
 
 
 @contextmanager
-def _hdf5_dataset(path: str, name: str, argument: str) -> Iterator[Any]:
+def hdf5_dataset(path: str, name: str, argument: str) -> Iterator[Any]:
+    """Open the dataset ``name`` of an HDF5 file."""
     with opened(path, None) as file:  # with its default locking
         from ..h5.links import find
 
@@ -171,12 +177,12 @@ def units_of(values: Any, argument: str) -> list[Any]:
 
 
 def _stored_unit(reference: str, argument: str) -> Any:
-    indirect = _indirect_array(reference, argument)
+    indirect = indirect_array(reference, argument)
     if indirect is not None:
         return indirect.stored.units
     path, name = resolve_reference(reference, argument)
     if array_names(path) is None:
-        with _hdf5_dataset(path, name, argument) as dataset:
+        with hdf5_dataset(path, name, argument) as dataset:
             return unit_of(dataset)
     place = zarr_store._locate(path, name, argument)  # None for the other formats, which have no attributes
     return None if place is None else unit_of(zarr_store.open_array(*place, argument))
@@ -184,14 +190,14 @@ def _stored_unit(reference: str, argument: str) -> Any:
 
 def files_of(reference: str, argument: str) -> list[str]:
     """Return the files that ``read_whole`` reads for a name. Raises as it does."""
-    indirect = _indirect_array(reference, argument)
+    indirect = indirect_array(reference, argument)
     if indirect is not None:
         return [indirect.stored.path, *indirect.stored.linked_from, *indirect.stored.paths]
     path, name = resolve_reference(reference, argument)
     return [path, flat.shard_of(path, name, argument)]
 
 
-def _indirect_array(reference: str, argument: str) -> DiskArray | None:
+def indirect_array(reference: str, argument: str) -> DiskArray | None:
     """Open a pattern, a name with ".T", an external link or a virtual dataset. Return None for other names."""
     path, name, transposed = parse_reference(reference)
     has_sources = False
@@ -207,10 +213,10 @@ def _indirect_array(reference: str, argument: str) -> DiskArray | None:
                 return None
     # The functions that take such names have no argument follow_links, and have always read any virtual dataset.
     array = named_dataset(reference, argument=argument, follow_links=has_sources)
-    return _joined_along_tokens(array, argument)
+    return joined_along_tokens(array, argument)
 
 
-def _joined_along_tokens(array: DiskArray, argument: str) -> DiskArray:
+def joined_along_tokens(array: DiskArray, argument: str) -> DiskArray:
     """Return ``array`` with any parts joined along its tokens, which segment ids have last. Raises ArgumentError."""
     if array.ndim == 2 and argument in ("query_ids", "key_ids") and array.stored.kind == JOINED:
         array = array.in_layout(Layout("bn"))
