@@ -72,7 +72,8 @@ def run(
     """
     if plan.problem.order is not None:  # read the inputs that are sorted in space
         inputs = plan.problem.order.inputs
-    inputs = inputs.updated(**{name: along_keys(inputs[name]) for name in plan.problem.paged_names})
+    group_heads = plan.chosen.residency.query_heads
+    inputs = inputs.updated(**{name: along_keys(inputs[name], group_heads) for name in plan.problem.paged_names})
     start_s = time.perf_counter()
     bytes_read_before = inputs.bytes_read
     schedule = Schedule.of(plan, lane)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from ..kernels.base import ignore_rows
 from ..kernels.selection import part_of
 from ..planner import Problem
+from ..planner.groups import ROWS
 from ..planner.kernel import InputBlock, Part
 from ..storage.inputs import PAIRS
 
@@ -19,7 +20,7 @@ def kernel_parts(problem: Problem, part: Part) -> list[Part]:
     names = problem.paged_names
     if not names:
         return [part]
-    if not problem.launches_each_key_block:  # the keys are the rows
+    if problem.axes["k"] == ROWS:
         columns = [_with_pairs_of(queries, part.rows, names) for queries in part.columns]
         return [replace(part, rows=_without(part.rows, names), columns=columns)]
     parts = []

@@ -33,9 +33,13 @@ def plan_whole_or_paged(problem: Problem, budget: Budget, plan_of: Callable[[Pro
 
 
 def _prefers_paging(problem: Problem, budget: Budget) -> bool:
-    """Whether the vectors are long. A step in a grid has many blocks, so a vector for all tiles stays whole."""
+    """Whether to try paging first: for vectors that exceed the budget, or have over ``MAX_WHOLE_KEYS``.
+
+    A single vector under a grid window stays whole while it fits, because each of a step's many blocks would launch.
+    """
     keys = problem.k.shape[2]
     vectors = [problem.named[name] for name in problem.pageable_names]
-    if any(keys * vector.itemsize > budget.memory_bytes for vector in vectors):  # a search in vain takes seconds
+    if any(keys * vector.itemsize > budget.memory_bytes for vector in vectors):
+        # Skip the search for a plan with whole vectors, which cannot fit.
         return True
     return keys > MAX_WHOLE_KEYS and not all(map(problem.serves_all_tiles, vectors))

@@ -122,12 +122,22 @@ def _process_terms(
         MemoryTerm("threads", threads * THREAD_BYTES),
         MemoryTerm("earlier passes", result.earlier_bytes),
         MemoryTerm(_SKIPPING, problem.skipping.held_bytes if problem.skipping else 0),
-        MemoryTerm("caches of the inputs", sum(operand.held_bytes for operand in operands)),
+        MemoryTerm("caches of the inputs", _cache_bytes(problem, sizes)),
         MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in operands)),
         MemoryTerm("mask tiles", tile_bytes),
         MemoryTerm("cover", sizes.cover_bytes),
         MemoryTerm(_RESULT, problem.output_bytes if result.place == "new array" and not result.on_device else 0),
     )
+
+
+def _cache_bytes(problem: Problem, sizes: Residency) -> int:
+    """Return what the inputs keep between reads, with the decoded pieces of paged masks and biases."""
+    size_bytes = sum(operand.held_bytes for operand in problem.operands)
+    for name in problem.paged_names:
+        pieces = problem.named[name].pieces
+        assert pieces is not None
+        size_bytes += pieces.cache.size_bytes(sizes.query_heads)
+    return size_bytes
 
 
 def for_devices(terms: Iterable[MemoryTerm], devices: int) -> tuple[MemoryTerm, ...]:

@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 from ..scoring.state_layout import Field
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.inputs import MASKS as MASKS
+from ..storage.key_vectors import PieceCache
 from ..system.pickles import defaults_for_new_fields
 
 # The inputs that commands and functions can name, if they have moved.
@@ -15,10 +16,10 @@ INPUTS = ("q", "k", "v", "bias")
 
 
 class PieceMemory(NamedTuple):
-    """What reading a key vector in pieces takes: ``staging_bytes`` during a read, and ``kept_bytes`` between reads."""
+    """What reading a key vector in pieces takes: ``staging_bytes`` during a read, and a ``cache`` between reads."""
 
     staging_bytes: int
-    kept_bytes: int
+    cache: PieceCache
 
 
 @defaults_for_new_fields
@@ -54,13 +55,7 @@ class Operand:
         """Return a mask or bias of the keys as it is paged: with a token for each key."""
         assert self.pieces is not None
         batch, heads, _, keys = self.shape
-        return replace(
-            self,
-            shape=(batch, heads, keys, 1),
-            token_major=False,
-            staging_bytes=self.pieces.staging_bytes,
-            held_bytes=self.held_bytes + self.pieces.kept_bytes,
-        )
+        return replace(self, shape=(batch, heads, keys, 1), token_major=False, staging_bytes=self.pieces.staging_bytes)
 
     @property
     def file_bytes(self) -> int:

@@ -61,7 +61,7 @@ class Problem:
 
     @lazy_attribute
     def axes(self) -> dict[str, str | None]:
-        """The axis along which the tokens of each input lie. A paged key vector has the heads of q all the same."""
+        """The axis along which the tokens of each input lie. A paged key vector lies along that of k."""
         axes = {name: self.reduction.axis_of(name) for name in self.named}
         for name in self.paged_names:
             axes[name] = axes["k"]
@@ -74,7 +74,7 @@ class Problem:
 
     @property
     def paged_names(self) -> tuple[str, ...]:
-        """Those that are paged."""
+        """The masks and biases that this plan pages with the blocks of keys."""
         return self.pageable_names if self.pages_key_vectors else ()
 
     @property

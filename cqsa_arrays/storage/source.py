@@ -166,7 +166,7 @@ class TokenSource(Source):
         raise TypeError(f"{self.description} reads only whole vectors: use read() instead of read_columns()")
 
     def column_staging_bytes(self, columns: int) -> int:
-        """Maximum bytes that ``read_columns`` uses besides its result, for so many ``columns`` of one vector."""
+        """Maximum bytes that ``read_columns`` uses besides its result, for a read of ``columns`` elements."""
         return 0
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:

@@ -91,17 +91,38 @@ def test_a_sample_of_many_heads_keeps_its_hashes(monkeypatch):
         assert all(of_whole)
 
 
-def test_short_blocks_decode_each_chunk_once(monkeypatch):
+@pytest.mark.parametrize(
+    ("shape", "chunk", "kept_chunks"),
+    [((1, 1), (1, 1), 2), ((1, 8), (1, 1), 16), ((1, 8), (1, 8), 2), ((1, 8), (1, 3), 6), ((2, 4), (2, 2), 4)],
+)
+def test_short_blocks_decode_each_chunk_once(monkeypatch, shape, chunk, kept_chunks):
     monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
+    array = np.random.default_rng(0).random((*shape, 1, KEYS), "f4")
     with h5py.File("x.h5", "w") as file:
-        file.create_dataset("x", data=np.arange(KEYS, dtype="f4"), chunks=(3000,), compression="gzip")
+        file.create_dataset("x", data=array, chunks=(*chunk, 1, 3000), compression="gzip")
+    heads = shape[0] * shape[1]
     with opened("x.h5:/x") as source:
-        vectors = along_keys(source)
+        vectors = along_keys(source, heads)
         for keys in Range(0, KEYS).split(700):
             with_margin = Range(max(0, keys.start - 100), keys.stop)
-            assert read_keys(vectors, with_margin).ravel().tolist() == list(range(with_margin.start, keys.stop))
-        assert source.bytes_read == 4 * KEYS
-        assert vectors.held_bytes == source.held_bytes + 2 * 4 * 3000
+            np.testing.assert_array_equal(read_keys(vectors, with_margin), array[..., with_margin.slice])
+        assert source.bytes_read == array.nbytes
+        assert vectors.cache.size_bytes(heads) == kept_chunks * chunk[0] * chunk[1] * 3000 * 4
+
+
+def test_a_call_computes_a_chunk_of_several_heads_once(monkeypatch):
+    computed = []
+    monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
+    monkeypatch.setattr("cqsa_arrays.planner.key_vectors.MAX_WHOLE_KEYS", 1000)
+    rng = np.random.default_rng(0)
+    q, k, bias = (rng.random(shape, "f4") for shape in ((1, 8, 2, 4), (1, 1, KEYS, 4), (1, 8, 1, KEYS)))
+    chunks = dask.array.from_array(bias, (1, 4, 1, 5000))
+    lazy = chunks.map_blocks(lambda chunk: computed.append(chunk.shape) or chunk, meta=bias[:0])
+    assert cqsa.plan(q, k, k, bias=lazy, device="cpu").problem.paged_names == ("bias",)
+    computed.clear()
+    out = cqsa.attention(q, k, k, bias=lazy, device="cpu")
+    np.testing.assert_allclose(out, cqsa.attention(q, k, k, bias=bias, device="cpu"), rtol=1e-5)
+    assert len(computed) == chunks.npartitions
 
 
 def test_pieces_are_decoded_and_clipped_like_the_whole(monkeypatch):
