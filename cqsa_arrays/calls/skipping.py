@@ -28,7 +28,6 @@ from ..skipping.verdict import SORTED, Verdict
 from ..skipping.visibility import Visibility
 from ..skipping.window import WindowPass
 from ..storage.inputs import PAIRS
-from ..storage.key_vectors import has_key_pieces
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
@@ -264,8 +263,8 @@ def _run_first_pass(job: Job) -> Job:
 
 
 def _warn_of_key_vectors(job: Job, reason: str) -> None:
-    """Warn if a job with a long mask or bias of the keys has no room to skip. Its plan fits, because it pages them."""
-    if any(has_key_pieces(source) for name, source in job.inputs.named.items() if name in PAIRS):
+    """Warn that a job has no room to skip, if its plan pages a mask or bias of the keys."""
+    if job.plan.problem.paged_names:
         logger.warning(
             "every pair is computed, which may take far longer: %s. Skipping holds a mask or bias of the keys whole,"
             " so it needs a larger budget", reason,
