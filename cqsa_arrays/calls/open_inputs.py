@@ -31,7 +31,7 @@ from ..storage import (
     as_source,
     match_parameters,
 )
-from ..storage.metadata.matching import match_rows
+from ..storage.metadata.matching import NeedsGivenOrder, match_rows
 from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
@@ -181,7 +181,6 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
 
     A resumed job has a stored attention, which replaces the arguments for mask and score.
     """
-    request = _with_matched_parameters(request)
     reduction = request.reduction
     stored = request.attention
 
@@ -194,7 +193,12 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given
     if request.needs_matching:
-        matched = _matched(request, given)
+        try:
+            matched = _matched(request, given)
+        except NeedsGivenOrder:
+            request = request.with_state(reorders_unindexed=False)
+            matched = _matched(request, given)
+    request = _with_matched_parameters(request)
     if matched is not given:  # only then can labels have put an input into another order
         positions = _result_positions(request, matched)
         if positions:

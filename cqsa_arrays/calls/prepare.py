@@ -84,19 +84,20 @@ def checked_request(request: Request) -> Request:
         out = with_disk_targets(request.out)
         if out is not request.out:
             request = replace(request, out=out)
-    if request.out is not None and _needs_given_order(request):
-        request = request.with_state(reorders_unindexed=False)
+    if request.out is not None:
+        is_on_disk = isinstance(request.out, str) or bool(disk_targets(request.out))
+        if needs_given_order(request, is_on_disk=is_on_disk):
+            request = request.with_state(reorders_unindexed=False)
     return with_checked_units(with_parts_opened(request))
 
 
-def _needs_given_order(request: Request) -> bool:
+def needs_given_order(request: Request, *, is_on_disk: bool) -> bool:
     """Whether reordering an input could refuse a call that ran while coordinates without an index were ignored.
 
     A job has hashed its inputs in their order. A result on disk cannot be put back into the order of k or v.
     """
     if request.options.durable:
         return True
-    is_on_disk = isinstance(request.out, str) or bool(disk_targets(request.out))
     if request.state.is_earlier_pass or not is_on_disk:
         return False
     reduction = request.reduction

@@ -16,7 +16,7 @@ from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.options import Options, option_advice, torch_advice
 from ..calls.passes import planned_passes
-from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
+from ..calls.prepare import Job, checked_request, needs_given_order, prepared, wait_for_inputs
 from ..calls.request import Request
 from ..calls.result_labels import warn_of_result_labels
 from ..calls.run import run_call
@@ -114,6 +114,9 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
         raise _arguments_error(function, error, keywords) from None
     request = function.request(*arguments, **keywords)
     if isinstance(request.options, Options):  # anything else is refused when the request is checked
+        first = result[0] if isinstance(result, tuple) and result else result
+        if needs_given_order(request, is_on_disk=isinstance(first, DiskArray)):
+            request = request.with_state(reorders_unindexed=False)
         options = replace(request.options, durable=False, restart=False, max_time=None, trace=None)
         request = replace(request, options=options)
     return request

@@ -22,13 +22,15 @@ from ..stored_array import HDF5_KINDS
 from ..writing.names import RESERVED_NAMES, is_storable_name
 from ..zarr import store as zarr_store
 from .conventions import library_of
-from .labels import Unindexed
+from .labels import CoordinateEnds, Unindexed
 from .stored_labels import StoredLabels, labels_of_variable
 
 logger = logging.getLogger("cqsa_arrays")
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
+# A longer coordinate without an index is not loaded, because it would take memory outside the budget.
+MAX_LOADED_LABELS = 1 << 20
 
 
 def dimension_names(array: Any) -> tuple[Any, ...] | None:
@@ -106,6 +108,8 @@ def _labels_of(array: Any, dimension: Any, *, may_reorder: bool = True) -> Any:
     coordinate = array.coords.variables.get(dimension)
     if coordinate is None or coordinate.dims != (dimension,):
         return None
+    if len(coordinate) > MAX_LOADED_LABELS:
+        return CoordinateEnds(coordinate)
     try:
         index = loaded(coordinate).to_index().to_flat_index()
         if index.dtype == object:
@@ -199,7 +203,7 @@ def _add_spanning_coordinates(result: Any, owner: Any, tokens: Any) -> None:
             return False
         labels = _labels_of(owner, dimension)
         result_labels = _labels_of(result, dimension)
-        if labels is not None and result_labels is not None:
+        if all(hasattr(index, "equals") for index in (labels, result_labels)):
             return bool(labels.equals(result_labels))
         return bool(dimension != tokens)
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
+from ..libraries.dask_arrays import dask_array_in, loaded
 from .calendar_dates import with_numpy_dates
 from .stored_labels import StoredLabels, as_labels
 
@@ -40,6 +41,27 @@ class Unindexed:
     """
 
     may_reorder: bool
+
+
+class CoordinateEnds(StoredLabels):
+    """The labels of a long coordinate of xarray without an index, which may not fit in memory.
+
+    Only a window at each end is compared, so they never reorder an input.
+    """
+
+    name = Unindexed(may_reorder=False)
+
+    def __init__(self, coordinate: Any) -> None:
+        self._coordinate = coordinate
+        lazy = dask_array_in(coordinate)
+        self.place = f"coordinate {id(coordinate)}" if lazy is None else lazy.name
+        self.gaps = [Range(WINDOW, len(coordinate) - WINDOW)]
+
+    def __len__(self) -> int:
+        return len(self._coordinate)
+
+    def __getitem__(self, part: slice) -> np.ndarray:
+        return np.asarray(loaded(self._coordinate[part]).to_index().to_flat_index())
 
 
 def are_unindexed(labels: Any) -> bool:
@@ -221,7 +243,9 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
         return warning
     if (len(shifts) == 1 and not are_feature_names) or _has_constant_lag(sample, wanted_sample):
         return f"the labels of {argument}{place} are those of {partner}, shifted. They are paired by position"
-    if never_refuse(labels) or never_refuse(wanted):
+    if are_unindexed(labels) or are_unindexed(wanted):
+        return f"{warning}. To pair them by label, give the coordinate an index, with set_xindex()"
+    if are_in_output(labels) or are_in_output(wanted):
         return warning
     remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
     for axis in (wanted, labels):

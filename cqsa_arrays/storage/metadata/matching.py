@@ -5,6 +5,7 @@ Nothing is copied: names choose the layout in which an input is read, and labels
 
 from __future__ import annotations
 
+import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -39,6 +40,8 @@ from .labels import (
     warn_of_moved_labels,
 )
 from .pairing import Axis, warn_of_other_labels
+
+logger = logging.getLogger("cqsa_arrays")
 
 _HEADS = re.compile(r"heads?", re.IGNORECASE)
 _TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
@@ -89,11 +92,16 @@ class _Axes:
         return "".join(reversed(backwards)) or self.letters
 
 
-def match_arrays(arrays: Mapping[str, Any], layout: str | None, *, reorders_unindexed: bool = True) -> dict[str, Any]:
+class NeedsGivenOrder(Exception):
+    """Coordinates without an index would reorder k, but v cannot follow. Such labels must not stop the call."""
+
+
+def match_arrays(arrays: Mapping[str, Any], layout: str | None, *, reorders_unindexed: bool) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name; those with named dimensions or labels as a ``MatchedArray``.
 
     Any further arrays have the axes of the result. Raises ArgumentError if the names do not determine the token axis,
-    or if labels contradict each other. ``indexes_of`` explains ``reorders_unindexed``.
+    or if labels contradict each other. ``indexes_of`` explains ``reorders_unindexed``, which may raise
+    ``NeedsGivenOrder``.
     """
     layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
     axes = {name: _axes_of(array, name, layouts.get(name), reorders_unindexed) for name, array in arrays.items()}
@@ -110,8 +118,8 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None, *, reorders_unin
         # If the heads or batch entries of k were reordered, those of v must have followed.
         reordered = matched["k"].positions.keys() & set("bh")
         if any(not are_equal(axes["v"].labels_of(letter), axes["k"].labels_of(letter)) for letter in reordered):
-            if has_unindexed and reorders_unindexed:  # such labels must not stop the call
-                return match_arrays(arrays, layout, reorders_unindexed=False)
+            if has_unindexed and reorders_unindexed:
+                raise NeedsGivenOrder
             found = "heads or batch entries without the labels of k, which are in another order than those of q"
             expected = "labels that say which order it has"
             sentence = (
@@ -175,7 +183,7 @@ def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -
     return None
 
 
-def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None, *, reorders_unindexed: bool = True) -> Any:
+def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None, *, reorders_unindexed: bool) -> Any:
     """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
     return _rebuild(mask_or_score, _axes_of_both(q, k, layout, reorders_unindexed), reorders_unindexed)
 
@@ -203,8 +211,9 @@ def _rebuild(value: Any, axes: Mapping[str, _Axes], reorders_unindexed: bool) ->
     if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
         # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
         ids = arguments["query_ids"]
+        id_labels = indexes_of(ids, reorders_unindexed=reorders_unindexed)
         key_labels = axes["k"].labels_of("n")
-        if any(permutation(labels, key_labels) is not None for labels in indexes_of(ids)):
+        if any(permutation(labels, key_labels) is not None for labels in id_labels):
             arguments["key_ids"] = ids
     for name, partners in recipe.partners.items():
         array: Any = arguments.get(name)
@@ -397,6 +406,17 @@ def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.nda
     """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
     if labels is None or wanted is None or len(labels) != len(wanted):
         return None
+    try:
+        return _reordering_of_labels(labels, wanted, argument, partner)
+    except (TypeError, ValueError, OverflowError) as error:
+        if not (are_unindexed(labels) or are_unindexed(wanted)):
+            raise
+        text = "the labels of %s cannot be compared with those of %s (%s). They are paired by position"
+        logger.warning(text, argument, partner[:-1], error)
+        return None
+
+
+def _reordering_of_labels(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
     check_levels(labels, wanted, argument, partner[:-1])
     if first_difference(labels, wanted) is None:
         return None

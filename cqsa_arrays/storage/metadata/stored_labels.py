@@ -35,7 +35,7 @@ class StoredLabels(ABC):
 
     place: str
     dimension: str = ""
-    gaps: Sequence[Range] = ()  # the indices that have no labels, which slices leave out
+    gaps: Sequence[Range] = ()  # the indices that are not compared, such as those without labels
     restarts: Sequence[int] = ()  # the indices at which a numbering begins again
     is_in_output: bool = False  # whether this package wrote any of them
 

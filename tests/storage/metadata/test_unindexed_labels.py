@@ -1,5 +1,6 @@
 """Coordinates of xarray without a pandas index are labels too, but never stop a call."""
 
+import dask.array
 import numpy as np
 import pandas as pd
 import pytest
@@ -88,12 +89,48 @@ def test_a_job_keeps_the_order_in_which_earlier_releases_hashed_its_inputs(caplo
     out = cqsa.attention(PLAIN, PLAIN, flipped(PLAIN, "time"), out="out.h5", options=cqsa.Options(durable=True))
     assert_close(out[...], cqsa.attention(X, X, X[:, ::-1]))
     assert BY_POSITION in caplog.text
+    assert "set_xindex" in caplog.text
+    assert cqsa.verify(out, PLAIN, PLAIN, flipped(PLAIN, "time"), options=cqsa.Options(durable=True)).passed
 
 
 def test_gradients_in_a_file_keep_the_order_of_their_inputs(caplog):
     gradients = cqsa.attention_backward(PLAIN, PLAIN, flipped(PLAIN, "time"), X, out="out.h5")
     for gradient, expected in zip(gradients, cqsa.attention_backward(X, X, X[:, ::-1], X), strict=True):
         assert_close(gradient[...], expected)
+    assert BY_POSITION in caplog.text
+    assert cqsa.verify(gradients, cqsa.attention_backward, PLAIN, PLAIN, flipped(PLAIN, "time"), X).passed
+
+
+def test_ids_stay_with_keys_that_are_not_reordered():
+    ids = np.random.default_rng(0).integers(0, 2, (N, N))
+    q = PLAIN.rename(head="batch").expand_dims("head", 1)
+    k = flipped(q, "batch")
+    labelled_ids = k.isel(head=0, feature=0, drop=True).copy(data=ids)
+    out = cqsa.attention(q, k, q.values, mask=cqsa.segments(ids * 0, labelled_ids))
+    assert_close(out.values, cqsa.attention(q.values, k.values, q.values, mask=cqsa.segments(ids * 0, ids)))
+
+
+def test_only_the_ends_of_a_long_coordinate_are_read(caplog):
+    tokens = 2**20 + 1
+    computed = []
+
+    def counted(labels):
+        computed.append(len(labels))
+        return labels
+
+    labels = dask.array.arange(tokens, chunks=2**15).map_blocks(counted, meta=np.array((), int))
+    k = xr.DataArray(np.ones((tokens, 1)), xr.Coordinates({"time": ("time", labels)}, indexes={}), ("time", "feature"))
+    cqsa.attention(np.ones((2, 1)), k, k)
+    assert (computed, caplog.messages) == ([], [])
+    cqsa.attention(np.ones((2, 1)), k, flipped(k, "time"))
+    assert BY_POSITION in caplog.text
+    assert sum(computed) < tokens / 2
+
+
+def test_labels_of_types_that_cannot_be_compared_warn(caplog):
+    k = with_labels("time", np.arange(N).astype("M8[ns]"))
+    v = with_labels("time", (np.arange(N) + 2**40).astype("M8[s]"))
+    assert_close(cqsa.attention(X, k, v), EXPECTED)
     assert BY_POSITION in caplog.text
 
 
