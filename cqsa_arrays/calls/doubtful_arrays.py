@@ -11,6 +11,7 @@ import numpy as np
 from ..storage import MatchedArray
 from ..storage.dtypes import SUPPORTED
 from ..storage.grids.patches import cells_of
+from ..storage.inputs import MASKS
 from ..storage.libraries.dask_arrays import dask_array_in
 from ..storage.libraries.host import is_mapped
 from ..storage.metadata.conventions import library_of, zero_fill_attributes
@@ -37,7 +38,7 @@ def _warn_of_shuffled_rows(arrays: Mapping[str, Any]) -> None:
                 "%s comes from a shuffle of Dask, as after merge, groupby or sort_values, which orders the rows anew in"
                 " each compute. Inputs are computed apart and in slices, so the result may be wrong. Store the common"
                 " table, or persist it, before you take its columns: table.persist().to_dask_array(lengths=True)",
-                name,
+                "mask" if name in MASKS else name,
             )
             return
 

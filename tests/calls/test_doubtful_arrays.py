@@ -95,7 +95,7 @@ def test_the_advice_for_a_merged_table_gives_right_values(caplog):
     keys = dd.from_pandas(pd.DataFrame({"id": range(40), "k": X[:, 0]}), npartitions=4)
     values = dd.from_pandas(pd.DataFrame({"id": range(40)[::-1], "v": X[::-1, 1]}), npartitions=4)
     table = keys.merge(values, on="id")[["k", "v"]]
-    with pytest.raises(cqsa.ArgumentError, match=r"k\.persist\(\)\.to_dask_array\(lengths=True\)"):
+    with pytest.raises(cqsa.ArgumentError, match=r"table\.persist\(\)\.to_dask_array\(lengths=True\)"):
         cqsa.attention(X[:, :2], table, X)
 
     persisted = table.persist().to_dask_array(lengths=True)

@@ -41,8 +41,8 @@ def conversion_advice(value: Any, argument: str) -> str:
         return f"Pass its pixels: {argument}.asarray()."
     if hasattr(kind, "to_dask_array"):  # a data frame of Dask, whose rows may have another order in each compute
         return (
-            f"Pass {argument}.persist().to_dask_array(lengths=True). If several inputs come from one table, convert"
-            " that table once, and pass columns of its array."
+            "Convert the whole table once, with table.persist().to_dask_array(lengths=True), and pass columns of that"
+            " array. Inputs that are persisted apart may have their rows in different orders."
         )
     if _holds_arrays(value):
         return f"Pass one of its arrays: {argument}[name]."
