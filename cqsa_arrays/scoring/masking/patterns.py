@@ -50,36 +50,6 @@ def first_tokens(keys: int | None, queries: int | None) -> PiecewiseMask:
     return piecewise(np.array(pieces, np.int64).T, tokens)
 
 
-def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
-    """Return the intervals of the pairs with equal ids: exact ones, unless ids recur in many short runs."""
-    row_starts, row_ids = runs_of(query_ids)
-    key_starts, key_run_ids = runs_of(key_ids)
-    # Sort the runs of keys by id. Each run of rows then sees the runs of keys from ``first`` up to ``last``.
-    order = np.argsort(key_run_ids, kind="stable")
-    first, last = (np.searchsorted(key_run_ids[order], row_ids, side) for side in ("left", "right"))
-    counts = last - first
-    low = key_starts[order]
-    high = np.append(key_starts[1:], len(key_ids))[order]
-    # The mask fits exactly these numbers of queries and keys.
-    tokens = Range(len(query_ids), len(query_ids) + 1), Range(len(key_ids), len(key_ids) + 1)
-    # Exact intervals take a table entry for each run of rows in each layer. Allow FEW_LAYERS entries for each token.
-    max_intervals = min(MAX_LAYERS, FEW_LAYERS * len(query_ids) // len(row_starts))
-    if counts.max() <= max_intervals:
-        seen = consecutive(first, counts)
-        return Outline(of_intervals(row_starts, counts, low[seen], high[seen], tokens), True)
-
-    # Otherwise the rows of each tile get one interval, from the first key that any of them sees to the last.
-    groups, _ = runs_of(row_starts // TILE)  # the first run of rows in each tile
-    low = np.minimum.reduceat(np.where(counts, low.take(first, mode="clip"), END), groups)
-    high = np.maximum.reduceat(np.where(counts, high[last - 1], -END), groups)
-    # Bounds that never fall have a transpose of one layer. Use them if they add few keys.
-    rising_low = np.minimum.accumulate(low[::-1])[::-1]
-    rising_high = np.maximum.accumulate(high)
-    if (rising_high - rising_low).clip(0).sum() <= MAX_WIDENING * (high - low).clip(0).sum():
-        low, high = rising_low, rising_high
-    return Outline(piecewise(table_of(row_starts[groups], low, high), tokens), False)
-
-
 def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], depth: int = 1) -> Outline:
     """Return the pairs in at least ``depth`` rectangles, whose starts and stops are ``rows`` and ``keys``, (2, n).
 
