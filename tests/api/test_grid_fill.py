@@ -280,7 +280,7 @@ def test_a_fill_keeps_the_kernel_and_takes_little_memory():
         plans.append(refusal.value.needed_bytes)
     _, plain_bytes, plan, filled_bytes = plans
     assert plan.problem.reduction.diagonals(plan.problem) is not None
-    assert 1.125 <= (filled_bytes - plain_bytes) / field.size < 1.2
+    assert 0.125 <= (filled_bytes - plain_bytes) / field.size < 0.2  # a bit for each cell
 
 
 def test_the_missing_cells_are_found_once_for_all_lanes(monkeypatch):
