@@ -40,9 +40,15 @@ def billion() -> str:
         "Non-local means of 1024³ voxels, patches of 3³ within 7³, killed and resumed;"
         f" the root mean square error falls from {errors['before']:.1f} to {errors['after']:.1f}"
     )
+    [bare] = (row for row in select("billion_weights") if "bare.h5" in row["step"])
+    weighted = (
+        "That window with a weight and a flag for each token, in 256 MiB, killed and resumed;"
+        f" on a slower machine, where the bare window takes {duration(bare['s'], 2)}"
+    )
     rows = [
         commands_row("billion_voxels", "clean.h5", denoising),
         commands_row("billion_finished", "window.h5", f"Window of 128 over {tokens}, killed and resumed"),
+        commands_row("billion_weights", "window.h5", weighted),
         commands_row("billion_finished", "few.h5", "16 queries against 2<sup>30</sup> keys"),
         row("linear_attention_job", f"Causal linear attention over {tokens}, killed and resumed", linear_job),
         commands_row("skipping_alibi", "out.h5", f"Causal ALiBi (slope 1/4) over {tokens}, killed and resumed"),
