@@ -39,7 +39,7 @@ from ..storage.converted import ConvertedSource, unrepeated
 from ..storage.dtypes import dtype_name
 from ..storage.grids.source import copyable_patches, patches_in
 from ..storage.inputs import PAIRS
-from ..storage.key_vectors import KeyVectors, along_keys, has_key_pieces
+from ..storage.key_vectors import VectorChunks, along_keys, has_key_pieces
 from ..storage.layout import LETTERS, PAIR_INPUTS, Layout
 from ..storage.libraries.host import MemmapSource
 from ..storage.libraries.tensors import refuse_unreadable
@@ -423,7 +423,7 @@ def piece_memory(source: TokenSource, compute: str, gpu: Gpu | None) -> PieceMem
         return None
     paged = along_keys(source)
     staging_bytes = paged.staging_bytes(_read_dtype(source, compute, gpu))
-    return PieceMemory(staging_bytes, KeyVectors(source).cache)
+    return PieceMemory(staging_bytes, VectorChunks.of(source))
 
 
 def _read_dtype(source: TokenSource, compute: str, gpu: Gpu | None) -> np.dtype:

@@ -42,4 +42,8 @@ def _prefers_paging(problem: Problem, budget: Budget) -> bool:
     if any(keys * vector.itemsize > budget.memory_bytes for vector in vectors):
         # Skip the search for a plan with whole vectors, which cannot fit.
         return True
+    is_on_cpu = budget.host_bytes is None
+    if is_on_cpu and any(vector.pieces is not None and vector.pieces.chunks.span_heads for vector in vectors):
+        # Each group of heads would decode these chunks again, and a CPU has no page-locked memory to save.
+        return False
     return keys > MAX_WHOLE_KEYS and not all(map(problem.serves_all_tiles, vectors))

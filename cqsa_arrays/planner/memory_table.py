@@ -136,7 +136,7 @@ def _cache_bytes(problem: Problem, sizes: Residency) -> int:
     for name in problem.paged_names:
         pieces = problem.named[name].pieces
         assert pieces is not None
-        size_bytes += pieces.cache.size_bytes(sizes.query_heads)
+        size_bytes += pieces.chunks.kept_bytes(sizes.query_heads)
     return size_bytes
 
 

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from ..scoring.state_layout import Field
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.inputs import MASKS as MASKS
-from ..storage.key_vectors import PieceCache
+from ..storage.key_vectors import VectorChunks
 from ..system.pickles import defaults_for_new_fields
 
 # The inputs that commands and functions can name, if they have moved.
@@ -16,10 +16,10 @@ INPUTS = ("q", "k", "v", "bias")
 
 
 class PieceMemory(NamedTuple):
-    """What reading a key vector in pieces takes: ``staging_bytes`` during a read, and a ``cache`` between reads."""
+    """What paging a key vector takes: ``staging_bytes`` during a read, and decoded ``chunks`` between reads."""
 
     staging_bytes: int
-    cache: PieceCache
+    chunks: VectorChunks
 
 
 @defaults_for_new_fields

@@ -22,6 +22,8 @@ from .source import TokenSource, WrappedSource
 PIECE_KEYS = 1 << 17
 # Decoded pieces that are kept for a head. A block often begins in the piece in which the block before it ended.
 KEPT_PIECES = 2
+# Copies of a piece that may exist while it is read and decoded.
+READ_COPIES = 2
 _ONE_ROW = Range(0, 1)
 
 
@@ -33,24 +35,63 @@ def has_key_pieces(source: TokenSource) -> bool:
 
 def piece_keys(source: TokenSource) -> int:
     """Return how many elements of a vector of ``source`` are read at once: all, unless it ``has_key_pieces``."""
-    return _piece_shape(source).keys if has_key_pieces(source) else max(1, source.shape[3])
+    return VectorChunks.of(source).piece(1).keys if has_key_pieces(source) else max(1, source.shape[3])
 
 
-class _PieceShape(NamedTuple):
+class VectorBox(NamedTuple):
+    """The size of some key vectors, or of a chunk or piece of them."""
+
     entries: int
     heads: int
     keys: int
 
 
-def _piece_shape(source: TokenSource) -> _PieceShape:
-    """Return the shape of a piece: ``PIECE_KEYS`` of one vector, or whole chunks with about as many elements."""
-    original = _before_conversion(source)
-    chunk_keys = original.column_unit or 1
-    if chunk_keys == 1:
-        return _PieceShape(1, 1, PIECE_KEYS)
-    entries, heads, _, _ = original.cell
-    keys = round_up(ceil_div(PIECE_KEYS, entries * heads), chunk_keys)
-    return _PieceShape(entries, heads, min(keys, source.shape[3]))
+class VectorChunks(NamedTuple):
+    """Key vectors of ``shape``, which are decoded a ``chunk`` at a time. A chunk of one element needs no decoding.
+
+    A plan reads each block of keys for a group of ``group_heads`` heads, which may come from several batch entries.
+    """
+
+    shape: VectorBox
+    chunk: VectorBox
+    itemsize: int
+
+    @staticmethod
+    def of(source: TokenSource) -> VectorChunks:
+        original = _before_conversion(source)
+        batch, heads, _, keys = source.shape
+        chunk_keys = original.column_unit or 1
+        chunk = VectorBox(1, 1, 1) if chunk_keys == 1 else VectorBox(*original.cell[:2], chunk_keys)
+        is_widened = original.has_fill_values and original.dtype.kind in "iu"  # missing integers are read as NaN
+        return VectorChunks(VectorBox(batch, heads, keys), chunk, 8 if is_widened else original.dtype.itemsize)
+
+    @property
+    def span_heads(self) -> bool:
+        return self.chunk.entries * self.chunk.heads > 1
+
+    def piece(self, group_heads: int) -> VectorBox:
+        """Return the size of one read: the group's heads of a chunk, and whole chunks of keys up to ``PIECE_KEYS``."""
+        entries = min(self.chunk.entries, ceil_div(group_heads, self.shape.heads))
+        heads = min(self.chunk.heads, group_heads)
+        keys = round_up(ceil_div(PIECE_KEYS, entries * heads), self.chunk.keys)
+        return VectorBox(entries, heads, min(keys, self.shape.keys))
+
+    def piece_bytes(self, group_heads: int) -> int:
+        return math.prod(self.piece(group_heads)) * self.itemsize
+
+    def kept_pieces(self, group_heads: int) -> int:
+        """Return how many decoded pieces are kept between reads."""
+        if self.chunk.keys == 1:
+            return 0
+        piece = self.piece(group_heads)
+        pieces_of_a_key = ceil_div(self.shape.entries, piece.entries) * ceil_div(self.shape.heads, piece.heads)
+        return KEPT_PIECES * min(pieces_of_a_key, ceil_div(group_heads, piece.heads))
+
+    def kept_bytes(self, group_heads: int) -> int:
+        """Return the memory of those pieces. One of several heads is also read in more memory than one of a single."""
+        piece_bytes = self.piece_bytes(group_heads)
+        reading_bytes = READ_COPIES * max(0, piece_bytes - self.piece_bytes(1))
+        return self.kept_pieces(group_heads) * piece_bytes + reading_bytes
 
 
 def along_keys(source: TokenSource, group_heads: int = 1) -> TokenSource:
@@ -67,62 +108,35 @@ def _before_conversion(source: TokenSource) -> TokenSource:
     return source.original if type(source) is ConvertedSource else source
 
 
-class PieceCache(NamedTuple):
-    """The decoded pieces that are kept between reads. A vector's chunks may span several heads, and so do its pieces.
-
-    ``rows`` is the number of pieces that hold the same key, and each has ``heads`` heads and ``piece_bytes``.
-    """
-
-    rows: int = 0
-    heads: int = 1
-    piece_bytes: int = 0
-
-    def capacity(self, group_heads: int) -> int:
-        """Return how many pieces are kept if each block is read for ``group_heads`` heads."""
-        return KEPT_PIECES * min(self.rows, ceil_div(group_heads, self.heads))
-
-    def size_bytes(self, group_heads: int) -> int:
-        return self.capacity(group_heads) * self.piece_bytes
-
-
 class KeyVectors(WrappedSource, TokenSource):
     """The elements of a source that ``has_key_pieces``, with a token for each key: (batch, heads, keys, 1).
 
-    It keeps the decoded pieces of ``group_heads`` heads, which takes ``cache.size_bytes(group_heads)``.
+    If ``group_heads`` is given, it keeps decoded pieces for the next read, in ``VectorChunks.kept_bytes``.
     """
 
     original: TokenSource
 
-    def __init__(self, source: TokenSource, group_heads: int = 0) -> None:
+    def __init__(self, source: TokenSource, group_heads: int | None = None) -> None:
         self.original = _before_conversion(source)
         batch, heads, _, keys = source.shape
         self.shape = batch, heads, keys, 1
         self.dtype = source.dtype
         self.layout = Layout(LOGICAL_AXES)
+        self.cell = 1, 1, 1, 1
         self.description = source.description
         self.take_facts_of(source)
-        self._piece = _piece_shape(source)
-        self.cell = self._piece.entries, self._piece.heads, 1, 1
-        self.cache = PieceCache()
-        if self.original.column_unit != 1:
-            rows = ceil_div(batch, self._piece.entries) * ceil_div(heads, self._piece.heads)
-            self.cache = PieceCache(rows, self._piece.heads, self._piece_bytes)
-        self._capacity = self.cache.capacity(group_heads)
+        self._chunks = VectorChunks.of(source)
+        self._piece = self._chunks.piece(group_heads or 1)
+        self._capacity = self._chunks.kept_pieces(group_heads) if group_heads else 0
         self._kept: OrderedDict[tuple[Range, Range, Range], np.ndarray] = OrderedDict()
         self._lock = threading.Lock()
-
-    @property
-    def _piece_bytes(self) -> int:
-        # Missing integers are read as NaN, so as floats.
-        is_widened = self.original.has_fill_values and self.original.dtype.kind in "iu"
-        itemsize = 8 if is_widened else self.original.dtype.itemsize
-        return math.prod(self._piece) * itemsize
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """A piece, and the memory in which it is read or rounded."""
         is_exact = np.can_cast(self.original.dtype, compute_dtype, "safe")
         rounding_bytes = 0 if is_exact else PIECE_KEYS * ROUNDING_ITEMSIZE
-        return self._piece_bytes + max(rounding_bytes, self.original.column_staging_bytes(math.prod(self._piece)))
+        reading_bytes = self.original.column_staging_bytes(math.prod(self._piece))
+        return math.prod(self._piece) * self._chunks.itemsize + max(rounding_bytes, reading_bytes)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         entry_ranges = batch.split_at_multiples(self._piece.entries)

@@ -15,7 +15,7 @@ from cqsa_arrays.calls.missing_values import is_finite
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, converted, key_vectors
 from cqsa_arrays.storage.integrity.content import full_hash, sampled_hash, spread_hash
-from cqsa_arrays.storage.key_vectors import along_keys, has_key_pieces
+from cqsa_arrays.storage.key_vectors import VectorChunks, along_keys, has_key_pieces
 
 KEYS = 20_000  # a sample has whole vectors only from 2^14 elements on
 
@@ -107,22 +107,38 @@ def test_short_blocks_decode_each_chunk_once(monkeypatch, shape, chunk, kept_chu
             with_margin = Range(max(0, keys.start - 100), keys.stop)
             np.testing.assert_array_equal(read_keys(vectors, with_margin), array[..., with_margin.slice])
         assert source.bytes_read == array.nbytes
-        assert vectors.cache.size_bytes(heads) == kept_chunks * chunk[0] * chunk[1] * 3000 * 4
+        assert VectorChunks.of(source).kept_pieces(heads) == kept_chunks
+        assert VectorChunks.of(source).kept_bytes(heads) >= kept_chunks * chunk[0] * chunk[1] * 3000 * 4
 
 
-def test_a_call_computes_a_chunk_of_several_heads_once(monkeypatch):
+@pytest.mark.parametrize("chunk_heads", [1, 4])
+@pytest.mark.parametrize("key_heads", [1, 8])
+def test_a_call_computes_each_chunk_once(monkeypatch, chunk_heads, key_heads):
     computed = []
     monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
     monkeypatch.setattr("cqsa_arrays.planner.key_vectors.MAX_WHOLE_KEYS", 1000)
     rng = np.random.default_rng(0)
-    q, k, bias = (rng.random(shape, "f4") for shape in ((1, 8, 2, 4), (1, 1, KEYS, 4), (1, 8, 1, KEYS)))
-    chunks = dask.array.from_array(bias, (1, 4, 1, 5000))
+    q, k, bias = (rng.random(shape, "f4") for shape in ((1, 8, 2, 4), (1, key_heads, KEYS, 4), (1, 8, 1, KEYS)))
+    chunks = dask.array.from_array(bias, (1, chunk_heads, 1, 5000))
     lazy = chunks.map_blocks(lambda chunk: computed.append(chunk.shape) or chunk, meta=bias[:0])
-    assert cqsa.plan(q, k, k, bias=lazy, device="cpu").problem.paged_names == ("bias",)
+    assert cqsa.plan(q, k, k, bias=lazy, device="cpu").problem.pages_key_vectors == (chunk_heads == 1)
     computed.clear()
     out = cqsa.attention(q, k, k, bias=lazy, device="cpu")
     np.testing.assert_allclose(out, cqsa.attention(q, k, k, bias=bias, device="cpu"), rtol=1e-5)
     assert len(computed) == chunks.npartitions
+
+
+@pytest.mark.parametrize("group_heads", [1, 2, 3, 5, 10, 15])
+def test_groups_may_cut_through_chunks(monkeypatch, group_heads):
+    monkeypatch.setattr(key_vectors, "PIECE_KEYS", 1000)
+    array = np.random.default_rng(0).random((3, 5, 1, KEYS), "f4")
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("x", data=array, chunks=(2, 4, 1, 3000), compression="gzip")
+    with opened("x.h5:/x") as source:
+        keys = Range(2500, 7000)
+        np.testing.assert_array_equal(read_keys(along_keys(source, group_heads), keys), array[..., keys.slice])
+        piece = VectorChunks.of(source).piece(group_heads)
+        assert piece.entries * piece.heads <= group_heads
 
 
 def test_pieces_are_decoded_and_clipped_like_the_whole(monkeypatch):
