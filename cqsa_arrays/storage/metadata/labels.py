@@ -295,6 +295,12 @@ def warn_of_moved_labels(labels: Any, wanted: Any, argument: str, partner: str) 
         logger.warning(text, argument, moved[0], partner)
 
 
+def warn_of_incomparable_labels(argument: str, partner: str, error: Exception) -> None:
+    """Warn that two axes are paired by position, because comparing their labels has raised ``error``."""
+    text = "the labels of %s cannot be compared with those of %s (%s). They are paired by position"
+    logger.warning(text, argument, partner, error)
+
+
 def _has_constant_lag(labels: np.ndarray, wanted: np.ndarray) -> bool:
     try:
         return len(set(labels - wanted)) == 1

@@ -5,7 +5,6 @@ Nothing is copied: names choose the layout in which an input is read, and labels
 
 from __future__ import annotations
 
-import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -37,11 +36,10 @@ from .labels import (
     has_same_labels,
     never_refuse,
     permutation,
+    warn_of_incomparable_labels,
     warn_of_moved_labels,
 )
 from .pairing import Axis, warn_of_other_labels
-
-logger = logging.getLogger("cqsa_arrays")
 
 _HEADS = re.compile(r"heads?", re.IGNORECASE)
 _TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
@@ -408,11 +406,10 @@ def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.nda
         return None
     try:
         return _reordering_of_labels(labels, wanted, argument, partner)
-    except (TypeError, ValueError, OverflowError) as error:
+    except Exception as error:  # such labels may be any objects, and long ones are read only now
         if not (are_unindexed(labels) or are_unindexed(wanted)):
             raise
-        text = "the labels of %s cannot be compared with those of %s (%s). They are paired by position"
-        logger.warning(text, argument, partner[:-1], error)
+        warn_of_incomparable_labels(argument, partner[:-1], error)
         return None
 
 

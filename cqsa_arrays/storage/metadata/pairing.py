@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from ..libraries.sliced import is_frame
 from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
-from .labels import are_positions, first_unequal_labels
+from .labels import are_positions, are_unindexed, first_unequal_labels, warn_of_incomparable_labels
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -42,7 +42,13 @@ def warn_of_other_labels(axis: Axis, partner_axis: Axis, argument: str, partner:
         return False
     if _is_default_index(axis, partner_axis) or _is_default_index(partner_axis, axis):
         return False
-    unequal = first_unequal_labels(axis.labels, partner_axis.labels)
+    try:
+        unequal = first_unequal_labels(axis.labels, partner_axis.labels)
+    except Exception as error:  # labels without an index may be any objects, and long ones are read only now
+        if not (are_unindexed(axis.labels) or are_unindexed(partner_axis.labels)):
+            raise
+        warn_of_incomparable_labels(argument, partner, error)
+        return False
     if unequal is None:
         return False
     found, expected = unequal

@@ -1,6 +1,7 @@
 """Coordinates of xarray without a pandas index are labels too, but never stop a call."""
 
 import dask.array
+import h5py
 import numpy as np
 import pandas as pd
 import pytest
@@ -99,6 +100,28 @@ def test_gradients_in_a_file_keep_the_order_of_their_inputs(caplog):
         assert_close(gradient[...], expected)
     assert BY_POSITION in caplog.text
     assert cqsa.verify(gradients, cqsa.attention_backward, PLAIN, PLAIN, flipped(PLAIN, "time"), X).passed
+
+
+def test_verify_keeps_that_order_for_any_output_on_disk():
+    arguments = PLAIN, PLAIN, flipped(PLAIN, "time"), X
+    with h5py.File("own.h5", "w") as file:
+        datasets = tuple(file.create_dataset(name, X.shape, X.dtype) for name in "qkv")
+        gradients = cqsa.attention_backward(*arguments, out=datasets)
+        assert cqsa.verify(gradients, cqsa.attention_backward, *arguments).passed
+        loaded = tuple(dataset[...] for dataset in datasets)
+        assert cqsa.verify(loaded, cqsa.attention_backward, *arguments, out=datasets).passed
+
+
+def test_a_long_coordinate_that_cannot_be_read_warns(caplog):
+    def unreadable(labels):
+        raise OSError("the file is gone")
+
+    tokens = 2**20 + 1
+    labels = dask.array.arange(tokens, chunks=2**15).map_blocks(unreadable, meta=np.array((), int))
+    k = xr.DataArray(np.ones((tokens, 1)), xr.Coordinates({"time": ("time", labels)}, indexes={}), ("time", "feature"))
+    assert_close(cqsa.attention(np.ones((2, 1)), k, flipped(k, "time")), np.ones((2, 1)))
+    assert "the file is gone" in caplog.text
+    assert cqsa.compare(k, flipped(k, "time")).passed
 
 
 def test_ids_stay_with_keys_that_are_not_reordered():
