@@ -26,7 +26,7 @@ from ..scoring.masking.intervals import Pieces
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
 from ..storage.converted import RepeatedHeads
-from ..storage.inputs import Inputs
+from ..storage.inputs import PAIRS, Inputs
 from ..storage.libraries.device import with_usual_strides
 from ..storage.source import MemorySource
 from ..system.addresses import address_of
@@ -34,7 +34,7 @@ from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
 from .large_integers import is_wide_integer, points_among, warn_of_rounded_points
-from .masks import resolve_mask, warn_of_missing_batch
+from .masks import is_column, resolve_mask, warn_of_missing_batch
 from .request import Pass, Request
 from .scores import checked_bias
 from .skipping import possible_first_pass
@@ -284,6 +284,8 @@ def _loop_of(
     if len(passes) > 1:
         return None
     [checked] = passes
+    if any(is_column(array) for name, array in description.arrays.items() if name in PAIRS):
+        return None  # it causes a warning once there are as many keys as queries
     reduction = checked.request.reduction
     is_general_step = isinstance(cached.call.steps[0].kernel, HostStep)  # planned for these very shapes and this mask
     has_mask_object = description.loop.has_mask_object

@@ -11,7 +11,7 @@ from support.cases.dense import assert_close
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import query_columns
+from cqsa_arrays.calls import call_cache, query_columns
 from cqsa_arrays.scoring.masking.condition import as_mask
 
 N = 12
@@ -25,6 +25,7 @@ ADVICE = re.compile(r"per key, pass (.*?)\. If you mean the queries, pass (.*\))
 def new_process(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(query_columns, "_warned", set())
+    monkeypatch.setattr(call_cache, "_CALLS", {})
 
 
 def saved(array):
