@@ -58,6 +58,8 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
         errors.KernelError("the vector kernel does not compile"),
         errors.GpuKernelError("the kernel cannot be loaded"),
         errors.thread_error(),
+        errors.CopyThreadError("the system refused a new thread"),
+        errors.PageLockError("page-locked memory is refused"),
         errors.CompilerError("NVRTC cannot open its second library"),
         errors.DeviceMemoryError("1 GiB left of 2", 1 << 30),
         errors.JobBusyError("lane 1 is computed by process 7"),
