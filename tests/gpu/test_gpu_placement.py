@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from support import mock_cuda
 from support.cases.gpu_cases import assert_close, device_free, normal, sized
+from support.command_line import restored_handlers
 from support.mock_cuda.devices import device_at
 
 import cqsa_arrays as cqsa
@@ -222,7 +223,8 @@ def test_the_cpu_takes_over_a_command(short_vectors, folder, monkeypatch):
     with h5py.File("in.h5", "w") as file:
         file.update(q=queries, k=keys, v=keys)
     refuse_page_locking(monkeypatch)
-    assert main(["attend", "in.h5", "-o", "out.h5"]) == 0
+    with restored_handlers():
+        assert main(["attend", "in.h5", "-o", "out.h5"]) == 0
     assert stored_device("out.h5") == "cpu"
     assert cqsa.verify("out.h5").verdict == "passed"
 
