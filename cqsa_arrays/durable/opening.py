@@ -31,7 +31,7 @@ from .ending import JobEnded, remove_other_jobs, was_finished
 from .open_job import OpenJob
 from .provenance.inputs import KnownInput, read_known_inputs
 from .records.call_record import unfinished_passes
-from .records.earlier_records import is_unbound
+from .records.earlier_records import is_same_mask, is_unbound
 from .records.folder import MAX_RETRIES, JobFolder, JobPaths, list_files
 from .records.job_record import HELD_VALUES_HASH, JobRecord, choice, read_job_record
 from .records.near_key_files import begins_afresh, require_findings, store_findings
@@ -422,7 +422,8 @@ def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) 
     """Raise ArgumentError unless the ``Setup.problem`` of a call is that of the unfinished job of ``out``."""
     for name in {"reduction": None, **asked, **stored}:  # all names, "reduction" first
         now, before = asked.get(name), stored.get(name)
-        if now != before:
+        is_same = is_same_mask(now, before) if name == "mask" else now == before
+        if not is_same:
             argument = name.removeprefix("distance_")
             expected = f"{_shown(before)}, as in the unfinished job of {out}"
             sentence = (

@@ -1,12 +1,15 @@
 """Encode long records as ``json.dumps`` does, without a Python object for each of their numbers.
 
-A *record* is made of JSON-compatible values. It may also hold NumPy arrays, ``Repeats`` and ``Encoded`` values.
+A *record* is made of JSON-compatible values. It may also hold NumPy arrays, ``Repeats``, and ``Encoded`` and
+``Packed`` values.
 """
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -15,9 +18,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from .caches import lazy_attribute
+
 # The items of a list up to this length may be long themselves. A longer list is encoded in at least this many slices.
 _FEW_ITEMS = 64
 _MAX_SLICE_ITEMS = 1 << 13
+_PACKED_DTYPE = "<i8"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -33,6 +39,40 @@ class Encoded:
     """A value whose JSON ``text`` is known."""
 
     text: str
+
+
+@dataclass(frozen=True, eq=False)  # no slots: a lazy attribute lives in the instance's dictionary
+class Packed:
+    """A matrix of integers that is stored as one string, so that reading the record makes no object for each number.
+
+    The string is the Base64 of a zlib stream. That holds the differences along each row, as little-endian int64.
+    Another build of zlib may write another string for the same matrix.
+
+    >>> Packed.from_text(Packed(np.array([[1, 5], [0, -2]])).text, rows=2).matrix.tolist()
+    [[1, 5], [0, -2]]
+    """
+
+    matrix: NDArray[np.int64]
+
+    @lazy_attribute
+    def text(self) -> str:
+        compressor = zlib.compressobj(zlib.Z_BEST_SPEED)
+        parts = []
+        for row in self.matrix:
+            differences = np.diff(row, prepend=0).astype(_PACKED_DTYPE, copy=False)
+            parts.append(compressor.compress(differences.data))
+        parts.append(compressor.flush())
+        return base64.b64encode(b"".join(parts)).decode()
+
+    @classmethod
+    def from_text(cls, text: str, rows: int) -> Packed:
+        """Return the matrix of a ``text``, which has so many ``rows``. Raises ValueError if it is damaged."""
+        try:
+            data = zlib.decompress(base64.b64decode(text, validate=True))
+        except zlib.error as error:
+            raise ValueError(str(error)) from error
+        differences = np.frombuffer(data, _PACKED_DTYPE).reshape(rows, -1)
+        return cls(np.cumsum(differences, axis=1, dtype=np.int64))
 
 
 def plain(record: Any) -> Any:
@@ -52,6 +92,8 @@ def plain(record: Any) -> Any:
             return list(map(cache(lambda first: plain(make(first))), first_equal.tolist()))
         case Encoded(text):
             return json.loads(text)
+        case Packed():
+            return record.text
     return record
 
 
@@ -108,6 +150,8 @@ def _stand_in(value: Any) -> str:
             digest = hashlib.sha256(_stand_in(first_equal).encode())
             for first in np.unique(first_equal):
                 digest.update(record_hash(make(int(first))).encode())
+        case Packed(matrix):
+            return _stand_in(matrix)
         case _:
             return str(value)
     return digest.hexdigest()

@@ -49,7 +49,7 @@ def window(name, query_positions, key_positions):
         ("two differences", cqsa.attention, None, 50),
         ("beside a comparison", cqsa.attention, None, 100),
         ("both sides", cqsa.attention_backward, None, 100),
-        ("both sides", cqsa.attention, "out.h5", 200),
+        ("both sides", cqsa.attention, "out.h5", 90),
     ],
 )
 def test_a_window_over_positions(name, operation, out, max_bytes, tmp_path):
@@ -59,6 +59,17 @@ def test_a_window_over_positions(name, operation, out, max_bytes, tmp_path):
         return allocated(operation, x, x, window(name, positions, positions), out and tmp_path / out)
 
     assert bytes_each(measure, 140_000) < max_bytes
+
+
+@pytest.mark.short_ci
+def test_a_durable_job_takes_little_for_each_segment(tmp_path):
+    def measure(segments):
+        ids = np.repeat(np.arange(segments), np.random.default_rng(0).integers(5, 9, segments))
+        mask = cqsa.segments(ids) & cqsa.window(2, 0)
+        x = np.ones((len(ids), 1), "float32")
+        return allocated(cqsa.attention, x, x, mask, tmp_path / "out.h5", durable=True)
+
+    assert bytes_each(measure, 30_000) < 150
 
 
 @pytest.mark.parametrize(("queries", "keys"), [(1, 0), (0, 1)])

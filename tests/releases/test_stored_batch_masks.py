@@ -5,11 +5,12 @@ import json
 import h5py
 import numpy as np
 import pytest
-from store_batch_masks import JOBS, attend, backward
+from store_batch_masks import JOBS, OPTIONS, attend, backward
 from support.cases.dense import assert_close, dense
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+from cqsa_arrays.scoring.masking import intervals
 
 ARCHIVE = "ccb3ea6-batch-masks"
 pytestmark = pytest.mark.parametrize("name", JOBS)
@@ -19,6 +20,12 @@ pytestmark = pytest.mark.parametrize("name", JOBS)
 def _avx2():
     if this_instruction_set() != "avx2":
         pytest.skip("jobs and plans belong to an instruction set")
+
+
+@pytest.fixture(params=[intervals.MAX_LISTED_PIECES, 0], ids=["listed", "packed"])
+def _each_form_of_tables(request, monkeypatch):
+    """The release has listed all tables, also those that are packed today."""
+    monkeypatch.setattr(intervals, "MAX_LISTED_PIECES", request.param)
 
 
 def assert_attention(result, name):
@@ -32,6 +39,7 @@ def assert_gradients(gradients, name):
         assert_close(np.asarray(gradient), expected)
 
 
+@pytest.mark.usefixtures("_each_form_of_tables")
 def test_resume_and_verify(unpack, name):
     unpack(ARCHIVE, name)
     for out in ("out.h5", "gradients.h5"):
@@ -42,13 +50,14 @@ def test_resume_and_verify(unpack, name):
     assert_attention(cqsa.open("out.h5").out, name)
 
 
-@pytest.mark.usefixtures("_avx2")
+@pytest.mark.usefixtures("_avx2", "_each_form_of_tables")
 def test_the_released_calls_continue_their_jobs(unpack, name):
     unpack(ARCHIVE, name)
     assert_attention(attend(name, "out.h5"), name)
     assert_gradients(backward(name, "gradients.h5"), name)
 
 
+@pytest.mark.usefixtures("_each_form_of_tables")
 def test_a_released_output_serves_as_the_forward_pass(unpack, name):
     unpack(ARCHIVE, name)
     assert_gradients(cqsa.attention_backward(*["x.npy"] * 4, mask=JOBS[name][0], forward="finished.h5"), name)
@@ -63,3 +72,11 @@ def test_a_new_output_has_the_released_records(unpack, name):
         plan, released_plan = (json.loads(file.attrs["plan"]) for file in (new, released))
     assert plan["identity"] == released_plan["identity"]
     assert plan["problem"]["mask"] == released_plan["problem"]["mask"]
+
+
+@pytest.mark.usefixtures("_avx2", "_each_form_of_tables")
+def test_another_mask_does_not_continue_a_released_job(unpack, name):
+    unpack(ARCHIVE, name)
+    other = JOBS[name][0] & cqsa.window(3, 3)
+    with pytest.raises(cqsa.ArgumentError, match=r"^mask"):
+        cqsa.attention(*["x.npy"] * 3, mask=other, device="cpu", out="out.h5", options=OPTIONS)

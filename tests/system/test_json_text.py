@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from cqsa_arrays.system.json_text import Encoded, Repeats, json_parts, json_text, plain, record_hash
+from cqsa_arrays.system.json_text import Encoded, Packed, Repeats, json_parts, json_text, plain, record_hash
 
 
 def draw(rng, depth=0):
@@ -54,3 +54,21 @@ def test_a_hash_depends_on_every_number_and_not_on_the_order_in_memory():
 def test_a_long_table_comes_in_short_parts():
     lengths = list(map(len, json_parts({"layers": [{"table": np.arange(500_000).reshape(5, -1)}]})))
     assert max(lengths) < sum(lengths) / 100
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_packed_matrix_is_one_string_that_holds_any_integers(seed):
+    rng = np.random.default_rng(seed)
+    matrix = rng.integers(-(2**63), 2**63, (rng.integers(1, 200), rng.integers(1, 6))).T
+    record = {"layers": [{"table": Packed(matrix)}] * [1, 100][seed % 2]}
+    assert json_text(record) == json.dumps(plain(record))
+    text = json.loads(json_text(record))["layers"][-1]["table"]
+    np.testing.assert_array_equal(Packed.from_text(text, len(matrix)).matrix, matrix)
+
+
+def test_the_hash_of_a_packed_matrix_needs_no_text():
+    table = np.arange(50_000).reshape(5, -1)
+    packed = Packed(table)
+    assert record_hash([packed]) == record_hash([Packed(table.copy())])
+    assert record_hash([packed]) != record_hash([Packed(table + (table == 25_000))])
+    assert "text" not in vars(packed)

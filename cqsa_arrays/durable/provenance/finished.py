@@ -17,7 +17,7 @@ from ...storage.zarr import output as zarr_output
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
-from ..records.earlier_records import upgraded
+from ..records.earlier_records import is_same_mask, upgraded
 from ..setup import Setup
 from .inputs import KnownInput, differences, read_inputs
 
@@ -147,7 +147,7 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
 
 def _has_mask(setup: Setup, stored: object) -> bool:
     """Whether the mask that ``read_call`` has found in an output is that of the job."""
-    if json.dumps(stored) == setup.output.attributes["mask"]:
+    if is_same_mask(setup.request["mask"], stored):
         return True
     try:
         return setup.is_other_form(Mask.from_dict(stored))

@@ -7,6 +7,7 @@ from typing import Any
 
 from ...planner.assignment import CYCLIC
 from ...planner.kernel import NUMBA
+from ...scoring.masking.base import Mask
 from ...storage.inputs import MASKS
 
 
@@ -36,3 +37,16 @@ def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:
             if isinstance(facts.get("mask"), dict) and facts["mask"].get("kind") != "condition":
                 facts["mask"] = {"kind": "condition", "node": ["array", 0], "intervals": facts["mask"]}
     return dict(facts)
+
+
+def is_same_mask(record: object, stored: object) -> bool:
+    """Whether ``stored`` describes the mask of today's ``record``.
+
+    Releases before 0.10.8 stored a long table as lists, and another build of zlib may pack it as another text.
+    """
+    if stored == record:
+        return True
+    try:
+        return Mask.from_dict(stored).to_dict() == record
+    except ValueError:
+        return False

@@ -13,11 +13,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
-from ...system.json_text import plain
+from ...system.json_text import Packed, plain
 from ..ranges import Range
 from . import tables
 from .band import Band, Line
 from .base import ANY, FAR, IntervalMask, Mask, Sizes, joined
+from .table_records import read_table
 from .tables import END, Table
 
 T = TypeVar("T")
@@ -25,6 +26,8 @@ T = TypeVar("T")
 MAX_ANSWERS = 16
 # A long table keeps the runs of each block of this many pieces.
 BLOCK_PIECES = 2048
+# A record packs a longer table. Each copy of its lists would take some 150 bytes and a microsecond for each piece.
+MAX_LISTED_PIECES = 1 << 14
 # The largest width and offset of a window, so that its bounds fit 64 bits at every row.
 MAX_REACH = FAR // 4
 _FIRST, _LAST = Line(-FAR), Line(FAR)
@@ -199,15 +202,22 @@ class Pieces(PiecewiseMask):
 
     def json_record(self) -> dict[str, Any]:
         tokens = [[size.start, size.stop] for size in self.tokens]
-        return {"kind": self.kind, "tokens": tokens, "table": self.table}
+        table = self.table if self.table.shape[1] <= MAX_LISTED_PIECES else self._packed_table
+        return {"kind": self.kind, "tokens": tokens, "table": table}
+
+    @lazy_attribute
+    def _packed_table(self) -> Packed:
+        """Kept, so that a job compresses its table once."""
+        return Packed(self.table)
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:
         match stored:
-            case {"tokens": [[int(), int()], [int(), int()]] as tokens, "table": [list(), *_] as rows}:
+            case {"tokens": [[int(), int()], [int(), int()]] as tokens, "table": stored_table}:
                 sizes = (Range(*tokens[0]), Range(*tokens[1]))
-                if len(stored) == 2 and all(0 <= s.start < s.stop <= ANY.stop for s in sizes) and tables.is_table(rows):
-                    return cls(np.array(rows, np.int64), sizes)
+                table = read_table(stored_table)
+                if len(stored) == 2 and all(0 <= s.start < s.stop <= ANY.stop for s in sizes) and table is not None:
+                    return cls(table, sizes)
         raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
 
 

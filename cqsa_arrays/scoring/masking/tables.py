@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise, starmap
-from operator import lt
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -425,15 +424,3 @@ def _keys_below(at: Table, slope: Table, start: Table, end: Table, keys: Range) 
     last = np.clip(keys.stop - at, start, end)  # from here on all keys are below it
     rising = (first + last - 1 + 2 * (at - keys.start)) * (last - first) // 2
     return np.where(slope == 0, flat, rising + (end - last) * len(keys))
-
-
-def is_table(rows: list[Any]) -> bool:
-    """Whether ``rows``, from a record, are those of a table."""
-    if len(rows) != 5 or not all(isinstance(row, list) and len(row) == len(rows[0]) > 0 for row in rows):
-        return False
-    # A table may have millions of numbers, so only built-in functions loop over them.
-    if not all(set(map(type, row)) == {int} and min(row) >= -2 * END and max(row) <= 2 * END for row in rows):
-        return False
-    starts = rows[START]
-    slopes = {*rows[LOW[1]], *rows[HIGH[1]]}
-    return starts[0] == -END and all(map(lt, starts, starts[1:])) and slopes <= {0, 1}
