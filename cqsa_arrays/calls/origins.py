@@ -37,12 +37,10 @@ def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, ob
     They are the same in every folder, so that equal jobs write equal bytes.
     """
     plan = job.plan
-    if job.request.state.is_earlier_pass:  # if it is computed again, later passes expect a file of the same size
-        plan = replace(plan, device_reason="")
     problem = plan.problem
     locking = {} if job.request.locking is None else {"locking": job.request.locking}
     # The results of earlier passes are left out: the other inputs determine them.
-    derived = {spec.name for spec in problem.reduction.inputs if spec.made_by}
+    derived = problem.reduction.derived_names
     inputs = {name: {**record.attributes, **locking} for name, record in known.items() if name not in derived}
     # A mask may be long, so it is encoded once, and straight from its arrays.
     facts = problem.facts_record()

@@ -153,6 +153,11 @@ class Reduction(Core):
         return tuple({spec.name: spec for spec in specs}.values())
 
     @property
+    def derived_names(self) -> set[str]:
+        """The names of the inputs that earlier passes compute."""
+        return {spec.name for spec in self.inputs if spec.made_by}
+
+    @property
     def file_arrays(self) -> set[str]:
         """The names of the arrays in its output file, without the coordinates."""
         copied = [spec.name for spec in self.inputs if spec.copied]

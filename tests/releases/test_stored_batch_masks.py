@@ -1,6 +1,7 @@
 """Jobs under windows over positions, and of batches with segments or lengths, continue with the same records."""
 
 import json
+from pathlib import Path
 
 import h5py
 import numpy as np
@@ -54,6 +55,14 @@ def test_resume_and_verify(unpack, name):
 def test_the_released_calls_continue_their_jobs(unpack, name):
     unpack(ARCHIVE, name)
     assert_attention(attend(name, "out.h5"), name)
+    assert_gradients(backward(name, "gradients.h5"), name)
+
+
+@pytest.mark.usefixtures("_avx2", "_each_form_of_tables")
+def test_a_lost_pass_is_computed_again(unpack, name):
+    unpack(ARCHIVE, name)
+    [first_pass] = Path().glob("gradients.h5.passes/*/pass-1.h5")
+    first_pass.unlink()
     assert_gradients(backward(name, "gradients.h5"), name)
 
 

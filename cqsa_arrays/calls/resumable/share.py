@@ -174,7 +174,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     # The watch compares the inputs with these records later, to notice changes.
     watch = InputWatch(
         job.inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check,
-        progress=options.progress, began=job.began,
+        progress=options.progress, began=job.began, derived=problem.reduction.derived_names,
     )  # fmt: skip
     call_inputs = {}
     if call:  # every pass must read the data that the call began with, and names its inputs as the call did

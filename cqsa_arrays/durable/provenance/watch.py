@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import cache, partial
@@ -41,17 +41,19 @@ class InputWatch:
 
     A check usually reads only the state of each file. ``file_state`` has the rule for when hashes are computed again.
     ``interrupted`` is called during long reads, and may raise an error to stop. Hashes before the run show a bar as the
-    ``progress`` of the call says, which ``began`` at that ``time.monotonic()``.
+    ``progress`` of the call says, which ``began`` at that ``time.monotonic()``. The ``derived`` inputs are results of
+    earlier passes.
     """
 
     def __init__(
         self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop,
-        progress: bool | None = False, began: float | None = None,
+        progress: bool | None = False, began: float | None = None, derived: Collection[str] = (),
     ) -> None:  # fmt: skip
         self._inputs = inputs.named
         self._sources = {name: source.innermost for name, source in inputs.named.items()}
         self.known = dict(known)
         self.locking = locking
+        self._derived = derived
         self._interrupted = interrupted
         self._open_bar = partial(ShareBar, "hash inputs", progress, began=began, stays=False)
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
@@ -119,6 +121,8 @@ class InputWatch:
         return different
 
     def _require_equal(self, name: str, before: KnownInput, now: KnownInput, out: str) -> None:
+        if name in self._derived:  # if it was computed again, the attributes in its file may have another length
+            before = replace(before, size=None)
         different = differences(before, now)
         if different:
             raise other_input_error(name, self._label(name), out, different, of_file=before.dataset is not None)
