@@ -24,7 +24,7 @@ from ..skipping.verdict import Verdict
 from ..storage.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache
 from ..system.deprecation import deprecated_property
-from ..system.json_text import plain
+from ..system.json_text import compact, plain
 from .groups import COLUMNS, ROWS, WHOLE
 from .operands import Operand, Result
 from .protocols import Fusing, Reshaping, Scored
@@ -325,8 +325,8 @@ class Problem:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """What is computed from the inputs, as JSON-compatible values."""
-        return plain(self.facts_record())
+        """What is computed from the inputs, as the JSON-compatible values that a job stores."""
+        return compact(self.facts_record())
 
     def facts_record(self) -> dict[str, Any]:
         """Return ``facts`` as a record of ``system.json_text``."""

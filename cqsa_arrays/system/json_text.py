@@ -43,7 +43,7 @@ class Encoded:
 
 @dataclass(frozen=True, eq=False)  # no slots: a lazy attribute lives in the instance's dictionary
 class Packed:
-    """A matrix of integers that is stored as one string, so that reading the record makes no object for each number.
+    """A matrix of integers that files store as one string, so that reading them makes no object for each number.
 
     The string is the Base64 of a zlib stream. That holds the differences along each row, as little-endian int64.
     Another build of zlib may write another string for the same matrix.
@@ -81,30 +81,40 @@ def plain(record: Any) -> Any:
     >>> plain({"table": np.arange(2), "rows": Repeats(lambda first: [first], np.array([0, 0, 2]))})
     {'table': [0, 1], 'rows': [[0], [0], [2]]}
     """
+    return _values(record, packs=False)
+
+
+def compact(record: Any) -> Any:
+    """Return a record as files store it: like ``plain``, but each ``Packed`` matrix is its text, not lists."""
+    return _values(record, packs=True)
+
+
+def _values(record: Any, *, packs: bool) -> Any:
     match record:
         case dict():
-            return {name: plain(value) for name, value in record.items()}
+            return {name: _values(value, packs=packs) for name, value in record.items()}
         case list():
-            return list(map(plain, record))
+            return [_values(item, packs=packs) for item in record]
         case np.ndarray():
             return record.tolist()
         case Repeats(make, first_equal):
-            return list(map(cache(lambda first: plain(make(first))), first_equal.tolist()))
+            values_of = cache(lambda first: _values(make(first), packs=packs))
+            return list(map(values_of, first_equal.tolist()))
         case Encoded(text):
             return json.loads(text)
-        case Packed():
-            return record.text
+        case Packed(matrix):
+            return record.text if packs else matrix.tolist()
     return record
 
 
 def json_text(record: Any) -> str:
-    """Return ``json.dumps(plain(record))``."""
+    """Return ``json.dumps(compact(record))``."""
     return "".join(json_parts(record))
 
 
 def json_parts(record: Any, *, sort_keys: bool = False) -> Iterator[str]:
-    """Yield the text of ``json.dumps(plain(record), sort_keys=sort_keys)``, a part at a time."""
-    encode = json.JSONEncoder(sort_keys=sort_keys, default=plain).encode
+    """Yield the text of ``json.dumps(compact(record), sort_keys=sort_keys)``, a part at a time."""
+    encode = json.JSONEncoder(sort_keys=sort_keys, default=compact).encode
 
     def parts_of(value: Any) -> Iterator[str]:
         match value:

@@ -12,6 +12,7 @@ from cqsa_arrays.scoring.masking import intervals
 from cqsa_arrays.scoring.masking.base import Mask
 from cqsa_arrays.scoring.masking.tables import END
 from cqsa_arrays.system.caches import clear_plan_caches
+from cqsa_arrays.system.json_text import compact, json_text
 
 
 def text_of(table, level=9):
@@ -30,11 +31,18 @@ def long_mask(seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_long_table_is_stored_in_a_third_of_its_lists(seed):
     mask = long_mask(seed)
-    stored = json.loads(json.dumps(mask.to_dict()))
+    stored = json.loads(json_text(mask.json_record()))
     listed = mask.table.tolist()
     assert len(json.dumps(stored)) < len(json.dumps(listed)) / 3
     for table in (stored["table"], text_of(mask.table), listed):
         assert Mask.from_dict(stored | {"table": table}) == mask
+
+
+def test_the_json_of_a_plan_lists_a_long_table():
+    mask = long_mask(0)
+    x = np.zeros((mask.sizes[2].start, 1), "float32")
+    plan = json.loads(cqsa.plan(x, x, x, mask=mask, device="cpu").to_json())
+    assert plan["problem"]["mask"]["table"] == mask.table.tolist()
 
 
 def test_masks_that_hold_packed_tables_are_read_back(monkeypatch):
@@ -42,7 +50,8 @@ def test_masks_that_hold_packed_tables_are_read_back(monkeypatch):
     ids = np.random.default_rng(0).integers(0, 3, (70, 12)).repeat(3, axis=1)
     layers = cqsa.segments(ids[0])
     for mask in (layers, cqsa.segments(ids), layers & (lambda query, key: (query + key) % 3 > 0)):
-        text = json.dumps(mask.to_dict())
+        text = json_text(mask.json_record())
+        assert text == json.dumps(compact(mask.json_record()))
         assert '"table": "' in text
         assert Mask.from_dict(json.loads(text)) == mask
 
@@ -91,7 +100,7 @@ def test_a_finished_job_is_recognized_under_another_zlib(tmp_path, monkeypatch):
 
     monkeypatch.setattr(zlib, "Z_BEST_SPEED", zlib.Z_NO_COMPRESSION)
     clear_plan_caches()  # a kept plan has its mask's text
-    assert cqsa.segments(ids).to_dict()["table"].encode() not in written
+    assert compact(cqsa.segments(ids).json_record())["table"].encode() not in written
     attend(cqsa.segments(ids))
     assert out.read_bytes() == written
     with pytest.raises(cqsa.ArgumentError, match="already exists"):

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from cqsa_arrays.system.json_text import Encoded, Packed, Repeats, json_parts, json_text, plain, record_hash
+from cqsa_arrays.system.json_text import Encoded, Packed, Repeats, compact, json_parts, json_text, plain, record_hash
 
 
 def draw(rng, depth=0):
@@ -61,7 +61,8 @@ def test_a_packed_matrix_is_one_string_that_holds_any_integers(seed):
     rng = np.random.default_rng(seed)
     matrix = rng.integers(-(2**63), 2**63, (rng.integers(1, 200), rng.integers(1, 6))).T
     record = {"layers": [{"table": Packed(matrix)}] * [1, 100][seed % 2]}
-    assert json_text(record) == json.dumps(plain(record))
+    assert plain(record)["layers"][-1]["table"] == matrix.tolist()
+    assert json_text(record) == json.dumps(compact(record))
     text = json.loads(json_text(record))["layers"][-1]["table"]
     np.testing.assert_array_equal(Packed.from_text(text, len(matrix)).matrix, matrix)
 

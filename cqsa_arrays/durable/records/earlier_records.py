@@ -9,6 +9,7 @@ from ...planner.assignment import CYCLIC
 from ...planner.kernel import NUMBA
 from ...scoring.masking.base import Mask
 from ...storage.inputs import MASKS
+from ...system.json_text import compact
 
 
 def implied_fields(job_format: int) -> dict[str, Any]:
@@ -39,14 +40,14 @@ def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:
     return dict(facts)
 
 
-def is_same_mask(record: object, stored: object) -> bool:
-    """Whether ``stored`` describes the mask of today's ``record``.
+def is_same_mask(current: object, stored: object) -> bool:
+    """Whether the ``stored`` record of a mask would be the ``current`` one, if this process wrote it.
 
     Releases before 0.10.8 stored a long table as lists, and another build of zlib may pack it as another text.
     """
-    if stored == record:
+    if stored == current:
         return True
     try:
-        return Mask.from_dict(stored).to_dict() == record
+        return compact(Mask.from_dict(stored).json_record()) == current
     except ValueError:
         return False

@@ -26,7 +26,7 @@ T = TypeVar("T")
 MAX_ANSWERS = 16
 # A long table keeps the runs of each block of this many pieces.
 BLOCK_PIECES = 2048
-# A record packs a longer table. Each copy of its lists would take some 150 bytes and a microsecond for each piece.
+# Jobs and outputs pack a longer table. Each copy of its lists would take some 150 bytes for each piece.
 MAX_LISTED_PIECES = 1 << 14
 # The largest width and offset of a window, so that its bounds fit 64 bits at every row.
 MAX_REACH = FAR // 4
