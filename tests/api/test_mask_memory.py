@@ -2,6 +2,7 @@
 
 import gc
 import tracemalloc
+from functools import partial
 
 import numpy as np
 import pytest
@@ -61,15 +62,29 @@ def test_a_window_over_positions(name, operation, out, max_bytes, tmp_path):
     assert bytes_each(measure, 140_000) < max_bytes
 
 
+def short_segments(count):
+    """Return tokens in so many segments, and their mask beside a window."""
+    ids = np.repeat(np.arange(count), np.random.default_rng(0).integers(5, 9, count))
+    return np.ones((len(ids), 1), "float32"), cqsa.segments(ids) & cqsa.window(2, 0)
+
+
 @pytest.mark.short_ci
 def test_a_durable_job_takes_little_for_each_segment(tmp_path):
     def measure(segments):
-        ids = np.repeat(np.arange(segments), np.random.default_rng(0).integers(5, 9, segments))
-        mask = cqsa.segments(ids) & cqsa.window(2, 0)
-        x = np.ones((len(ids), 1), "float32")
+        x, mask = short_segments(segments)
         return allocated(cqsa.attention, x, x, mask, tmp_path / "out.h5", durable=True)
 
     assert bytes_each(measure, 30_000) < 150
+
+
+def test_the_check_of_a_forward_file_lists_no_table(tmp_path):
+    def measure(segments):
+        x, mask = short_segments(segments)
+        forward = tmp_path / f"{segments}.h5"
+        cqsa.attention(x, x, x, mask=mask, out=forward, device="cpu")
+        return allocated(partial(cqsa.attention_backward, forward=forward), x, x, mask)
+
+    assert bytes_each(measure, 30_000) < 550  # most of it transposes the mask
 
 
 @pytest.mark.parametrize(("queries", "keys"), [(1, 0), (0, 1)])

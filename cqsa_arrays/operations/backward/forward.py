@@ -28,6 +28,7 @@ from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, sp
 from ...storage.inputs import Inputs
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
+from ...system.json_text import compact
 from ...system.wording import joined_words
 from .reduction import KeyGradients, SavedStatistics
 from .stale_forward import edited_inputs, warn_of_samples
@@ -126,8 +127,8 @@ def _recorded_call(path: str, request: Request) -> tuple[dict[str, KnownInput], 
 def _changed_facts(stored: Attention, attention: Attention, inputs: Inputs) -> list[str]:
     if stored.mask != attention.mask and is_other_form(stored.mask, attention.mask, inputs):
         stored = replace(stored, mask=attention.mask)
-    stored_facts = stored.to_dict()
-    facts = attention.to_dict()
+    stored_facts = compact(stored.json_record())
+    facts = compact(attention.json_record())
     return [name for name in Attention.facts if stored_facts.get(name) != facts.get(name)]
 
 
