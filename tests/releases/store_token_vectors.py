@@ -21,7 +21,7 @@ from support.cases.token_vector_jobs import CPU_JOBS, GPU_JOBS, call, write_inpu
 import cqsa_arrays as cqsa
 
 # Room for the chunks of a long job. In its very smallest budget, it would have thousands of steps.
-CHUNK_BYTES = {"key-bias": 2 << 20}
+CHUNK_BYTES = {"key-bias": 2 << 20, "many-segments": 1 << 18}
 HOST_MEMORY = 256 << 20
 
 

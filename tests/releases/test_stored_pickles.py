@@ -7,6 +7,7 @@ import pickle
 import h5py
 import numpy as np
 import pytest
+import store_labelled_pickles
 from store_pickles import X, attend
 from store_release import RELEASES, STORED
 
@@ -26,6 +27,16 @@ def test_masks_and_scores_give_the_results_of_their_release(release):
         np.testing.assert_allclose(attend(name, value), expected, atol=1e-13)
 
 
+@pytest.mark.parametrize("release", ["30536861"])
+def test_arguments_with_labels_or_offsets_give_the_results_of_their_release(release):
+    cases = pickle.loads((STORED / f"{release}-labelled.pickle").read_bytes())
+    for name, (keyword, data, expected) in cases.items():
+        loaded = pickle.loads(data)
+        for value in (loaded, pickle.loads(pickle.dumps(loaded))):
+            out = store_labelled_pickles.attend(keyword, value)
+            np.testing.assert_allclose(out, expected, atol=1e-13, err_msg=name)
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_statistics_reports_options_and_errors(release):
     values = values_of(release)
@@ -35,8 +46,8 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    is_reworded = release in ("ebf2623", "d855171", "7d336ff", "83d580b8", "739947ea", "ad568036", "90071422")
-    wording = "does not fit in 1 B" if is_reworded else "does not fit 1 B"
+    reworded = ("ebf2623", "d855171", "7d336ff", "83d580b8", "739947ea", "ad568036", "90071422", "30536861")
+    wording = "does not fit in 1 B" if release in reworded else "does not fit 1 B"
     assert wording in str(values["error"])
 
 
@@ -123,7 +134,8 @@ def assert_contains(now, then):
 
 
 @pytest.mark.parametrize(
-    ("release", "classes"), [("7d336ff", 6), ("83d580b8", 7), ("739947ea", 7), ("ad568036", 7), ("90071422", 7)]
+    ("release", "classes"),
+    [("7d336ff", 6), ("83d580b8", 7), ("739947ea", 7), ("ad568036", 7), ("90071422", 7), ("30536861", 7)],
 )
 def test_failed_reports_keep_their_lines_and_keys(release, classes):
     stored = values_of(release)["failed reports"]

@@ -12,7 +12,10 @@ from .dense import dense, distances
 LONG_KEYS = 1 << 21
 FEW_QUERIES = 4
 TOKENS = 1500
-CPU_JOBS = ("key-bias", "column", "segments")
+# From 0.10.8 on, a job packs the table of this many segments.
+MANY_SEGMENTS = 17_000
+LONGEST_SEGMENT = 3
+CPU_JOBS = ("key-bias", "column", "segments", "many-segments")
 GPU_JOBS = ("window-bias",)  # the mock would take minutes for all keys
 WINDOW = 64
 
@@ -20,17 +23,29 @@ WINDOW = 64
 def write_inputs(name):
     """The values of ``RandomState`` are the same in every version of NumPy."""
     random = np.random.RandomState(0)
+    arrays = _many_segments(random) if name == "many-segments" else _token_vectors(name, random)
+    for path, array in arrays.items():
+        np.save(path, array)
+        os.utime(path, (0, 0))
+
+
+def _token_vectors(name, random):
     queries = FEW_QUERIES if name == "key-bias" else TOKENS
     keys = LONG_KEYS if name.endswith("bias") else TOKENS
-    arrays = {
+    return {
         "q.npy": random.standard_normal((queries, 2)).astype("float32"),
         "x.npy": random.standard_normal((keys, 2)).astype("float32"),
         "bias.npy": 3 * random.standard_normal(keys).astype("float32"),
         "ids.npy": np.sort(random.randint(0, 12, TOKENS)).astype("int32") % 9,  # three segments have two runs
     }
-    for path, array in arrays.items():
-        np.save(path, array)
-        os.utime(path, (0, 0))
+
+
+def _many_segments(random):
+    """The inputs have only two values, so that the outputs take little room in the archive."""
+    lengths = random.randint(1, LONGEST_SEGMENT + 1, MANY_SEGMENTS)
+    ids = np.repeat(np.arange(MANY_SEGMENTS, dtype="int32"), lengths)
+    q, x = random.choice(np.float32([-1, 0.5]), (2, len(ids), 1))
+    return {"q.npy": q, "x.npy": x, "ids.npy": ids}
 
 
 def column():
@@ -62,4 +77,16 @@ def exact_output(name):
     if name == "column":
         return dense(q, x, x, column())
     ids = np.load("ids.npy")
+    if name == "many-segments":
+        return _output_of_short_segments(q, x, ids)
     return dense(q, x, x, ids[:, None] == ids)
+
+
+def _output_of_short_segments(q, x, ids):
+    """Compute a hundred segments at a time, because a matrix of all pairs would take gigabytes."""
+    starts = np.searchsorted(ids, range(100, MANY_SEGMENTS, 100))
+    blocks = []
+    for tokens in np.split(np.arange(len(ids)), starts):
+        seen = ids[tokens, None] == ids[tokens]
+        blocks.append(dense(q[tokens], x[tokens], x[tokens], seen))
+    return np.concatenate(blocks)
