@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from ..durable import KnownInput
+from ..durable.provenance.earlier_columns import broadcast_column
 from ..durable.provenance.inputs import describe_input, part_differences
 from ..storage import DiskArray
 from ..storage.grids.patches import cells_of
@@ -45,7 +46,7 @@ def with_input_note(
         key = array.stored, record.patches is None
         if key not in described:
             try:
-                described[key] = _describe(record, array)
+                described[key] = _describe(name, record, array)
             except (CqsaError, OSError, MemoryError):
                 unreadable.append(array.stored.label)
                 continue
@@ -90,7 +91,7 @@ def warn_of_edited_inputs(
                 continue
             key = array.stored, record.patches is None
             if key not in described:
-                described[key] = _describe(record, array)
+                described[key] = _describe(name, record, array)
             if described[key].full != record.full:
                 changed.append(_label(name, record, described[key], array))
     if changed:
@@ -115,8 +116,9 @@ def _modified_time_ns(array: DiskArray) -> int:
     return max(state_at(path).mtime_ns for path in array.stored.paths)
 
 
-def _describe(record: KnownInput, array: DiskArray) -> KnownInput:
-    with closing(record.open_source(array)) as source:
+def _describe(name: str, record: KnownInput, array: DiskArray) -> KnownInput:
+    with closing(record.open_source(array)) as opened:
+        source = broadcast_column(name, opened, record) or opened
         return describe_input(source, full=record.full is not None)
 
 

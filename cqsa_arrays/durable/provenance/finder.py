@@ -27,6 +27,7 @@ from ...system.wording import Call, Phrase, type_phrase
 from ..opening import read_job
 from ..records.call_record import unfinished_passes
 from ..records.folder import JobFolder
+from .earlier_columns import broadcast_column
 from .inputs import KnownInput, describe_input, differences, differences_text, naming_argument
 from .watch import other_input_error, samples_only_error
 
@@ -97,7 +98,7 @@ class Finder:
         for path in filter(os.path.exists, self._candidates(stored)):
             try:
                 array = self._open(name, path, stored.dataset, stored)
-                different = self._differences(stored, array)
+                different = self._differences(name, stored, array)
             except CqsaError as error:  # the dataset is missing or of another kind, or the file is unreadable
                 if first_error is None:
                     first_error = error
@@ -208,7 +209,7 @@ class Finder:
         else:
             expected = 'the text "file.h5:/path" or an array of cqsa.open()'
             raise ArgumentError(name, type_phrase(named), expected, self._advice_for_array(stored))
-        different = self._differences(stored, array)
+        different = self._differences(name, stored, array)
         if not different:
             return array
         if self.command == "resume":
@@ -231,11 +232,12 @@ class Finder:
             " its file, and repeat the arguments of the call, as in cqsa.verify(result, q, k, v)."
         )
 
-    def _differences(self, stored: KnownInput, array: DiskArray) -> list[str]:
+    def _differences(self, name: str, stored: KnownInput, array: DiskArray) -> list[str]:
         if self.depth == "structure":
             return []
-        with closing(stored.open_source(array)) as source:
-            source.use_scratch(self.scratch)
+        with closing(stored.open_source(array)) as opened:
+            opened.use_scratch(self.scratch)
+            source = broadcast_column(name, opened, stored) or opened
             different = differences(stored, replace(describe_input(source), patches=stored.patches))
             if not different and self.depth == "full":
                 return differences(stored, replace(describe_input(source, full=True), patches=stored.patches))

@@ -20,6 +20,7 @@ from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request
 from ...durable import KnownInput, describe_inputs, read_call, read_inputs, require_finished
+from ...durable.provenance.earlier_columns import broadcast_column
 from ...durable.provenance.inputs import differences
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -67,6 +68,7 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
 def _with_file(request: Request, path: str, inputs: Inputs, attention: Attention) -> Request:
     is_full_check = request.options.check_inputs == "full"
     recorded, stored_attention = _recorded_call(path, request)
+    inputs = _with_columns_as_recorded(inputs, recorded)
     current = describe_inputs(inputs, path, given={}, full=is_full_check)
     _refuse_changes(path, _changed_facts(stored_attention, attention, inputs) + _changed_inputs(recorded, current))
 
@@ -122,6 +124,15 @@ def _recorded_call(path: str, request: Request) -> tuple[dict[str, KnownInput], 
         sentence = f"{path} is not an output of attention"
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT, sentence=sentence)
     return records, stored
+
+
+def _with_columns_as_recorded(inputs: Inputs, records: Mapping[str, KnownInput]) -> Inputs:
+    """Return the ``inputs`` in the form that compares with ``records``, which an earlier release may have written."""
+    for name in records.keys() & inputs.named.keys():
+        broadcast = broadcast_column(name, inputs[name], records[name])
+        if broadcast is not None:
+            inputs = inputs.updated(**{name: broadcast})
+    return inputs
 
 
 def _changed_facts(stored: Attention, attention: Attention, inputs: Inputs) -> list[str]:
