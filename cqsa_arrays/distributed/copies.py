@@ -19,6 +19,7 @@ from ..storage import check_target, read_whole
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
+from ..storage.libraries.dask_arrays import computed_in_caller
 from ..storage.metadata.conventions import library_of, missing_marks
 from ..storage.metadata.dimensions import is_file_name, pandas_index
 from ..storage.metadata.stored_labels import LEVELS
@@ -43,7 +44,7 @@ def is_copied(array: Any) -> bool:
 
 
 def _compute_here(array: Any) -> Any:
-    return array.compute(scheduler="synchronous")
+    return computed_in_caller(array)
 
 
 class Copies:

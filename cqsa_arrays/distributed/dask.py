@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from distributed import Client, Future, KilledWorker
 
 from ..storage import DiskArray
+from ..storage.libraries.dask_arrays import computed_in_caller
 from ..system.library_internals import dask_has_futures, dask_has_worker_here, holds_h5py_lock
 from ..system.lost_threads import note_lost_threads
 from .cluster import Run, unsendable
@@ -46,7 +47,7 @@ def compute_on_dask(client: Client, array: Any, retries: int) -> Any:
     """Return the value of a Dask array. The workers of ``client`` compute it, unless they would hang."""
     if _waits_for_caller(client) and not dask_has_futures(array):
         note_lost_threads()
-        return array.compute(scheduler="synchronous")
+        return computed_in_caller(array)
     return client.compute(array, retries=retries).result()
 
 

@@ -30,8 +30,16 @@ def computed(collection: Any) -> Any:
     """Return ``collection.compute()``. Under h5py's lock, the caller does the work of this process's other threads."""
     if holds_h5py_lock() and _can_replace_threads(collection):
         note_lost_threads()
-        return collection.compute(scheduler="synchronous")
+        return computed_in_caller(collection)
     return collection.compute()
+
+
+def computed_in_caller(collection: Any) -> Any:
+    """Return the value of ``collection``, whose tasks all run on the calling thread."""
+    import dask
+
+    # Given the name "synchronous" instead of its function, Dask 2024.8 warns if there is a default client.
+    return collection.compute(scheduler=dask.get)
 
 
 def _can_replace_threads(collection: Any) -> bool:
