@@ -36,10 +36,10 @@ def computed(collection: Any) -> Any:
 
 def computed_in_caller(collection: Any) -> Any:
     """Return the value of ``collection``, whose tasks all run on the calling thread."""
-    import dask
+    import dask.local
 
     # Given the name "synchronous" instead of its function, Dask 2024.8 warns if there is a default client.
-    return collection.compute(scheduler=dask.get)
+    return collection.compute(scheduler=dask.local.get_sync)
 
 
 def _can_replace_threads(collection: Any) -> bool:
