@@ -173,6 +173,7 @@ print(hasattr(x, "expr"), dask_shared_elements(x - x.mean(0), 0, (0, 11)))
 
 @pytest.mark.slow
 def test_arrays_of_expressions_are_skipped():
+    pytest.importorskip("dask", minversion="2025.1")  # earlier versions need the package dask-expr for them
     variables = environment(DASK_ARRAY__QUERY_PLANNING="True")  # Dask reads it when it is imported
     printed = subprocess.check_output([sys.executable, "-c", EXPRESSION_ARRAY], env=variables, text=True)
     is_expression, elements = printed.split()
