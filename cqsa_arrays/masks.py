@@ -126,8 +126,13 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     return _moved_band(Window, (before, after), _whole_numbers(offsets, offset_remedy, offset=offset)["offset"])
 
 
+def _snapshot_of_counts(counts: Any, argument: str) -> Any:
+    check_open(counts, argument)
+    return as_integers(counts, argument, _COUNTS_ADVICE) if _is_array(counts) else counts
+
+
 @untraced
-@keeps_labels(keys=("qb",), queries=("qb",))
+@keeps_labels(snapshot=_snapshot_of_counts, keys=("qb",), queries=("qb",))
 def lengths(keys: Any, queries: Any = None) -> Mask:
     """Return a mask that hides the padding at the end of each sequence.
 
@@ -177,9 +182,13 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     return _per_batch_entry(call, len(key_counts), limits, (Range(most_queries, ANY.stop), Range(most_keys, ANY.stop)))
 
 
+def _snapshot_of_ids(ids: Any, argument: str) -> RunsOfIds | None:
+    return None if ids is None else _ids(ids, argument)
+
+
 @untraced
-@keeps_labels(query_ids=("qb", "qn"), key_ids=("qb", "kn"))
 @building_mask()
+@keeps_labels(snapshot=_snapshot_of_ids, query_ids=("qb", "qn"), key_ids=("qb", "kn"))
 def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """Return a mask for packed sequences, in which each query sees only the keys in its own segment.
 
@@ -420,6 +429,8 @@ def _is_array(value: object) -> bool:
 
 def _ids(ids: Any, argument: str) -> RunsOfIds:
     """Return the runs of ids (batch, tokens). The ids are read in blocks, because they may not fit in memory."""
+    if isinstance(ids, RunsOfIds):  # from the recipe of a mask
+        return ids
     remedy = segment_advice(argument)
     if isinstance(ids, (str, os.PathLike)):  # NumPy would number the name of the file
         remedy = f"Read the labels from their file into an array. {remedy}"

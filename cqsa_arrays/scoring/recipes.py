@@ -6,12 +6,16 @@ import copy
 import inspect
 import pkgutil
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Class = TypeVar("Class", bound=type)
+
+# The attributes beside its fields that belong to the meaning of a mask or bias.
+_ATTACHMENTS = ("_label_recipe", "_causal_offsets")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +34,18 @@ class Recipe:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle ``function`` by its name, which other decorators may have given to a wrapper."""
         name = f"{self.function.__module__}:{self.function.__qualname__}"
-        return _named_recipe, (name, self.arguments, self.partners, self.by_position)
+        arguments = {argument: _in_memory(value) for argument, value in self.arguments.items()}
+        return _named_recipe, (name, arguments, self.partners, self.by_position)
 
 
-def _named_recipe(name: str, *fields: Any) -> Recipe:
-    return Recipe(pkgutil.resolve_name(name), *fields)
+def _in_memory(value: Any) -> Any:
+    """Load a lazy array of xarray. Its source may not be picklable, or may be out of another process's reach."""
+    is_of_xarray = has_labels(value) and hasattr(type(value), "compute")
+    return value.compute() if is_of_xarray else value
+
+
+def _named_recipe(name: str, *values: Any) -> Recipe:
+    return Recipe(pkgutil.resolve_name(name), *values)
 
 
 class Rebuildable:
@@ -51,20 +62,55 @@ def has_labels(value: object) -> bool:
     return hasattr(type(value), "reindex_like")
 
 
+def attachments_of(value: object) -> dict[str, Any]:
+    """Return by name the attributes that a copy or pickle of ``value`` needs beside its fields."""
+    return {name: vars(value)[name] for name in _ATTACHMENTS if name in vars(value)}
+
+
+def pickles_attachments(cls: Class) -> Class:
+    """Decorate a frozen dataclass with slots, whose copies and pickles would have only its fields."""
+
+    def get_state(self: Any) -> list[Any] | tuple[list[Any], dict[str, Any]]:
+        values = [getattr(self, field.name) for field in fields(self)]
+        attachments = attachments_of(self)
+        return (values, attachments) if attachments else values
+
+    def set_state(self: Any, state: list[Any] | tuple[list[Any], dict[str, Any]]) -> None:
+        values, attachments = state if isinstance(state, tuple) else (state, {})
+        for field, value in zip(fields(self), values, strict=False):
+            object.__setattr__(self, field.name, value)
+        vars(self).update(attachments)
+
+    cls.__getstate__ = get_state  # type: ignore[assignment, method-assign]
+    cls.__setstate__ = set_state  # type: ignore[attr-defined]
+    return cls
+
+
+def _as_given(value: Any, argument: str) -> Any:
+    return value
+
+
 def keeps_labels(
-    *, by_position: bool = False, **partners: tuple[str, ...]
+    *, by_position: bool = False, snapshot: Callable[[Any, str], Any] = _as_given, **partners: tuple[str, ...]
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Attach a Recipe to a function's result if an argument has one, or has labels and ``partners`` are named."""
+    """Attach a Recipe to a function's result if an argument has one, or has labels and ``partners`` are named.
+
+    Each call evaluates the recipe again, so its arguments must not change. Labelled ones are copied, and each other
+    one is replaced by ``snapshot(value, name)``.
+    """
+
+    def kept(value: Any, name: str) -> Any:
+        return value.copy() if name in partners and has_labels(value) else snapshot(value, name)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
         def build(*args: P.args, **kwargs: P.kwargs) -> T:
-            result = function(*args, **kwargs)
-            if any(recipe_of(value) or (partners and has_labels(value)) for value in (*args, *kwargs.values())):
-                arguments = inspect.signature(function).bind(*args, **kwargs).arguments
-                copies = {name: arguments[name].copy() for name in partners if has_labels(arguments.get(name))}
-                result = copy.copy(result)  # an operator may return one of its operands
-                vars(result)["_label_recipe"] = Recipe(build, arguments | copies, partners, by_position)
+            if not any(recipe_of(value) or (partners and has_labels(value)) for value in (*args, *kwargs.values())):
+                return function(*args, **kwargs)
+            call = inspect.signature(function).bind(*args, **kwargs)
+            call.arguments = {name: kept(value, name) for name, value in call.arguments.items()}
+            result = copy.copy(function(*call.args, **call.kwargs))  # an operator may return one of its operands
+            vars(result)["_label_recipe"] = Recipe(build, call.arguments, partners, by_position)
             return result
 
         return build

@@ -60,6 +60,11 @@ class Operators(NamedTuple):
     transposed: Callable[[Mask], Mask]
 
 
+def _operand_as_mask(operand: object, name: str) -> Mask:
+    """Trace a function at once: the variables that it reads may have other values when a call rebuilds the mask."""
+    return Mask.operators.as_mask(operand)
+
+
 class Mask(ABC):
     """A rule that says which keys each query sees, returned by `causal`, `window` and the other mask functions.
 
@@ -127,14 +132,14 @@ class Mask(ABC):
         return Mask.operators.transposed(self)
 
     @untraced
-    @keeps_labels()
+    @keeps_labels(snapshot=_operand_as_mask)
     @building_mask()
     def __and__(self, other: object) -> Mask:
         """Return the mask of the pairs that both show."""
         return Mask.operators.combined("and", self, other)
 
     @untraced
-    @keeps_labels()
+    @keeps_labels(snapshot=_operand_as_mask)
     @building_mask()
     def __or__(self, other: object) -> Mask:
         """Return the mask of the pairs that at least one of the two shows."""

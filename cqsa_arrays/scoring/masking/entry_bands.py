@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
 from ..ranges import Range
+from ..recipes import attachments_of
 from . import joined_tables, tables
 from .base import ANY, IntervalMask, Mask, Sizes
 from .head_masks import HeadMasks, first_occurrences
@@ -209,8 +210,9 @@ class EntryTables(HeadMasks):
         return twin
 
     def __reduce__(self) -> tuple[Any, ...]:
-        names = "_causal_offsets", "_label_recipe", "_factors"
-        attached = {name: vars(self)[name] for name in names if name in vars(self)}
+        attached = attachments_of(self)
+        if "_factors" in vars(self):
+            attached["_factors"] = vars(self)["_factors"]
         return HeadMasks, (self.masks,), attached
 
 

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
 from ..ranges import Range
+from ..recipes import attachments_of
 from .base import ANY, TABLE_ROW_BYTES, IntervalMask, Mask, Sizes, joined
 from .grid_axes import Axis, Reach, count_pairs, moved, simplified, visible_runs
 from .intervals import layered, piecewise
@@ -222,7 +223,10 @@ class GridWindow(Mask):
         return replace(self, before=self.after, after=self.before, origins=origins)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {field.name: getattr(self, field.name) for field in fields(self)}  # without the lazy attributes
+        return self._field_values() | attachments_of(self)  # without the lazy attributes
+
+    def _field_values(self) -> dict[str, Any]:
+        return {field.name: getattr(self, field.name) for field in fields(self)}
 
     def __str__(self) -> str:
         window = " x ".join(str(before + after + 1) for before, after in zip(self.before, self.after, strict=True))
@@ -233,7 +237,7 @@ class GridWindow(Mask):
         return text
 
     def to_dict(self) -> dict[str, Any]:
-        stored = {name: list(value) for name, value in self.__getstate__().items() if value is not None}
+        stored = {name: list(value) for name, value in self._field_values().items() if value is not None}
         return {"kind": self.kind, **stored}
 
     @classmethod

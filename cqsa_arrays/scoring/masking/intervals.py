@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from ...system.caches import lazy_attribute
 from ...system.json_text import Packed, plain
 from ..ranges import Range
+from ..recipes import pickles_attachments
 from . import tables
 from .band import Band, Line
 from .base import ANY, FAR, IntervalMask, Mask, Sizes, joined
@@ -61,6 +62,7 @@ class BandMask(Band, PiecewiseMask):
         return table if low_at < high_at else tables.simplified(table)
 
 
+@pickles_attachments
 @dataclass(frozen=True, slots=True)
 class Full(BandMask):
     """Every query sees every key."""
@@ -76,6 +78,7 @@ class Full(BandMask):
         return "full"
 
 
+@pickles_attachments
 @dataclass(frozen=True, slots=True)
 class Causal(BandMask):
     """Query i sees the keys ``j <= i + offset``.
@@ -99,6 +102,7 @@ class Causal(BandMask):
         return f"causal, offset {self.offset}"
 
 
+@pickles_attachments
 @dataclass(frozen=True, slots=True)
 class Window(BandMask):
     """Query i sees the keys from ``i + offset - left`` to ``i + offset + right``; None leaves that side open."""
@@ -139,6 +143,7 @@ class _BlockRuns(NamedTuple):
     runs: list[tuple[Range, ...]]
 
 
+@pickles_attachments
 @dataclass(frozen=True, eq=False, slots=True)
 class Pieces(PiecewiseMask):
     """A mask that is given by its table; ``tokens`` are the numbers of queries and keys that it can be used for.

@@ -13,13 +13,14 @@ from numpy.typing import NDArray
 from ...system.errors import ArgumentError
 from ...system.untraced import untraced
 from ..ranges import Range
-from ..recipes import Rebuildable, keeps_labels
+from ..recipes import Rebuildable, keeps_labels, pickles_attachments
 
 Floats = NDArray[np.float64]
 # The largest gap between the tables of two biases that are added: their sum needs an entry for each distance in it.
 _MAX_GAP = 1 << 16
 
 
+@pickles_attachments
 @dataclass(frozen=True, slots=True, eq=False)
 class DistanceBias(Rebuildable):
     """A bias that depends on the position of the key relative to the query, returned by `alibi` and `relative_bias`.
