@@ -81,11 +81,18 @@ def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
     if not (_may_reorder(labels) and _may_reorder(wanted)) or len(labels) != len(wanted):
         return None
     labels = _in_level_order(labels, wanted)
-    labels, wanted = _in_one_precision(labels.to_flat_index(), wanted.to_flat_index())
+    labels, wanted = _in_one_precision(_flat_native(labels), _flat_native(wanted))
     if not (labels.is_unique and wanted.is_unique):
         return None
     indices = labels.get_indexer(wanted)
     return indices if (indices >= 0).all() else None
+
+
+def _flat_native(index: Any) -> Any:
+    """Return a pandas index with one level, and in this machine's byte order: pandas cannot hash any other."""
+    flat = index.to_flat_index()
+    is_swapped = isinstance(flat.dtype, np.dtype) and not flat.dtype.isnative
+    return flat.astype(flat.dtype.newbyteorder("=")) if is_swapped else flat
 
 
 def _in_level_order(labels: Any, wanted: Any) -> Any:

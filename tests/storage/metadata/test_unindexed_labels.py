@@ -46,6 +46,22 @@ def test_a_reversed_k_is_matched(dimension):
     assert_close(cqsa.attention(PLAIN, flipped(PLAIN, dimension), PLAIN).values, EXPECTED)
 
 
+@pytest.mark.parametrize("dtype", [">f8", ">f4", ">i4", ">u2", ">M8[ns]"])
+@pytest.mark.parametrize("is_indexed", [False, True])
+def test_big_endian_labels_are_matched(dtype, is_indexed, caplog):
+    def labelled(values, order):
+        times = (10 * np.arange(N))[order].astype(dtype)
+        coords = {"time": times} if is_indexed else xr.Coordinates({"time": ("time", times)}, indexes={})
+        return xr.DataArray(values[order], coords, ("time", "feature")[: values.ndim])
+
+    ids = np.arange(N) // 4
+    x = labelled(X[0], np.arange(N))
+    mask = cqsa.segments(labelled(ids, [5, 0, 1, 2, 4, 3]))
+    out = cqsa.attention(x, x, labelled(X[0], [3, 0, 1, 2, 5, 4]), mask=mask)
+    assert_close(out.values, cqsa.attention(X[0], X[0], X[0], mask=cqsa.segments(ids)))
+    assert caplog.messages == []
+
+
 def test_ids_and_weights_are_matched():
     ids = PLAIN.time // 30 * (PLAIN.time > 30)
     out = cqsa.attention(PLAIN, PLAIN, PLAIN, mask=cqsa.segments(flipped(ids, "time")))
