@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from .calls.doubtful_arrays import warn_of_shuffled_rows
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
 from .scoring.masking.base import ANY, FAR, Mask, building_mask
@@ -127,8 +128,12 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
 
 
 def _snapshot_of_counts(counts: Any, argument: str) -> Any:
+    """Read an array of counts. Return a single number as it is."""
     check_open(counts, argument)
-    return as_integers(counts, argument, _COUNTS_ADVICE) if _is_array(counts) else counts
+    if not _is_array(counts):
+        return counts
+    warn_of_shuffled_rows({argument: counts})
+    return as_integers(counts, argument, _COUNTS_ADVICE)
 
 
 @untraced
@@ -400,6 +405,7 @@ def _whole_numbers(allowed: Range, remedy: str, **values: Any) -> dict[str, Any]
             continue
         check_open(value, name)
         if _is_array(value):
+            warn_of_shuffled_rows({name: value})
             arrays[name] = as_integers(value, name, _COUNTS_ADVICE)
     for name, array in arrays.items():
         if array.ndim != 1 or not len(array):
@@ -431,6 +437,7 @@ def _ids(ids: Any, argument: str) -> RunsOfIds:
     """Return the runs of ids (batch, tokens). The ids are read in blocks, because they may not fit in memory."""
     if isinstance(ids, RunsOfIds):  # from the recipe of a mask
         return ids
+    warn_of_shuffled_rows({argument: ids})
     remedy = segment_advice(argument)
     if isinstance(ids, (str, os.PathLike)):  # NumPy would number the name of the file
         remedy = f"Read the labels from their file into an array. {remedy}"

@@ -14,6 +14,7 @@ from ..storage.grids.patches import cells_of
 from ..storage.inputs import MASKS
 from ..storage.libraries.dask_arrays import dask_array_in
 from ..storage.libraries.host import is_mapped
+from ..storage.libraries.wrappers import nested_arrays
 from ..storage.metadata.conventions import library_of, zero_fill_attributes
 from ..system.library_internals import dask_shuffles_on_disk, xarray_contents
 
@@ -24,16 +25,16 @@ def warn_of_doubtful_arrays(arguments: Mapping[str, Any]) -> None:
     """Log at most one warning of each kind for the ``arguments`` of a call, by name. Nothing is read or computed."""
     arrays = {}
     for name, argument in arguments.items():
-        array = cells_of(argument.array if isinstance(argument, MatchedArray) else argument)
-        if library_of(array) in ("dask", "xarray"):
-            arrays[name] = array
-    _warn_of_shuffled_rows(arrays)
-    _warn_of_hidden_zeros(arrays)
+        arrays[name] = cells_of(argument.array if isinstance(argument, MatchedArray) else argument)
+    warn_of_shuffled_rows(arrays)
+    _warn_of_hidden_zeros({name: array for name, array in arrays.items() if library_of(array) == "xarray"})
 
 
-def _warn_of_shuffled_rows(arrays: Mapping[str, Any]) -> None:
-    for name, array in arrays.items():
-        if _is_shuffled(array):
+def warn_of_shuffled_rows(arguments: Mapping[str, Any]) -> None:
+    """Warn of the first of the ``arguments``, by name, that Dask has shuffled, or that is a list with such an item."""
+    for name, argument in arguments.items():
+        arrays = nested_arrays(argument) if isinstance(argument, (list, tuple)) else [argument]
+        if any(map(_is_shuffled, arrays)):
             logger.warning(
                 "%s comes from a shuffle of Dask, as after merge, groupby or sort_values, which orders the rows anew in"
                 " each compute. Inputs are computed apart and in slices, so the result may be wrong. Store the common"

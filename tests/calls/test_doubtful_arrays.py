@@ -73,6 +73,37 @@ def test_a_shuffled_mask_warns(caplog):
     assert caplog.text.count("comes from a shuffle") == 1
 
 
+def shuffled_ids():
+    return (from_store()[:, 0] > 0).astype(int)
+
+
+SHUFFLED_USES = {
+    "q": lambda: cqsa.attention(*[[from_store(), X]] * 3),
+    "v": lambda: cqsa.attention(X[None, None], X[None, None], ([xr.DataArray(from_store())],)),
+    "mask": lambda: cqsa.attention(X, X, X, mask=[shuffled_ids() > 0]),
+    "query_ids": lambda: cqsa.attention(X, X, X, mask=cqsa.segments(xr.DataArray(shuffled_ids()))),
+    "key_ids": lambda: cqsa.attention(X, X, X, mask=cqsa.segments(pd.Series([0] * 40), [shuffled_ids()])),
+    "keys": lambda: cqsa.lengths(shuffled_ids()),
+    "values": lambda: cqsa.table(shuffled_ids()),
+}
+
+
+@pytest.mark.parametrize("argument", SHUFFLED_USES)
+def test_shuffled_items_of_lists_and_small_arguments_warn_once(argument, caplog):
+    SHUFFLED_USES[argument]()
+    assert [message.partition(" of Dask")[0] for message in caplog.messages] == [f"{argument} comes from a shuffle"]
+
+
+def test_a_column_of_a_shuffled_table_warns_as_ids(caplog):
+    pytest.importorskip("pyarrow")
+    dd = pytest.importorskip("dask.dataframe")
+    table = dd.from_pandas(pd.DataFrame({"id": np.arange(40) % 3}), npartitions=4)
+    cqsa.segments(table["id"].to_dask_array(lengths=True))
+    assert caplog.messages == []
+    cqsa.segments(table.shuffle("id", shuffle_method="disk")["id"].to_dask_array(lengths=True))
+    assert caplog.text.count("query_ids comes from a shuffle") == 1
+
+
 def test_other_shuffles_are_quiet(caplog):
     cqsa.rms_norm(from_store("shuffle-")[np.arange(40)[::-1]])
     assert caplog.messages == []
