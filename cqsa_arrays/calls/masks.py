@@ -84,7 +84,10 @@ def given_arrays(mask: Mask) -> list[GivenArray]:
 
 
 def with_arrays(argument: Any, change: Callable[[Any], Any]) -> Mask:
-    """Return the mask of an ``argument``, with ``change(array)`` for each of its arrays."""
+    """Return the mask of an ``argument``, with ``change(array)`` for each of its arrays.
+
+    The result has no recipe, so match the labels of ``argument`` first, if the inputs may have any.
+    """
     mask = checked_mask(argument)
     if not isinstance(mask, Condition):
         return mask

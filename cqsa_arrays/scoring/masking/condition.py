@@ -140,7 +140,10 @@ class Condition(Mask):
     def with_arrays(self, change: Callable[[GivenArray], Any]) -> Condition:
         """Return the mask with ``change(array)`` in the place of each given array."""
         changed = {array: change(array) for array in self.arrays if isinstance(array, GivenArray)}
-        return replace(self, node=substituted(self.node, changed))
+        mask = replace(self, node=substituted(self.node, changed))
+        if "_causal_offsets" in vars(self):
+            vars(mask)["_causal_offsets"] = vars(self)["_causal_offsets"]
+        return mask
 
     def shifted(self, rows: int) -> Mask:
         node = self.with_arrays(lambda given: given.shifted(rows)).node
