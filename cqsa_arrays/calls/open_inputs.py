@@ -36,6 +36,7 @@ from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
+from .earlier_inputs import zarr_as_begun
 from .earlier_masks import adopt_mask, column_as_begun, condition_of_earlier_call
 from .field_advice import refuse_field
 from .grids import (
@@ -189,7 +190,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     if request.bias is not None:
         refuse_column_from_patches(request.bias, "bias")
         bias = column_as_begun(request.bias, "bias", request)
-        given["bias"] = pairs_as_begun(bias, "bias", request)
+        bias = pairs_as_begun(bias, "bias", request)
+        given["bias"] = zarr_as_begun(bias, "bias", request)
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given
     if request.needs_matching:
@@ -198,7 +200,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
         except NeedsGivenOrder:
             request = request.with_state(reorders_unindexed=False)
             matched = _matched(request, given)
-    request = _with_matched_parameters(request)
+    request = with_matched_parameters(request)
     if matched is not given:  # only then can labels have put an input into another order
         positions = _result_positions(request, matched)
         if positions:
@@ -242,7 +244,7 @@ def _matched(request: Request, given: dict[str, Any]) -> dict[str, Any]:
     return arguments.matched_arguments(given, request.layout, request.options, reorders_unindexed=reorders)
 
 
-def _with_matched_parameters(request: Request) -> Request:
+def with_matched_parameters(request: Request) -> Request:
     """Make a mask, score or bias that has a recipe again, with its parameters matched to the labels of q and k."""
     if request.mask is None and request.score is None and request.distance_bias is None:
         return request
@@ -275,6 +277,7 @@ def _open_pairs(
         refuse_column_from_patches(part.array, "mask")
         array = column_as_begun(part.array, name, request)
         array = pairs_as_begun(array, "mask", request)
+        array = zarr_as_begun(array, name, request)
         if part.is_transposed:  # do not match it by labels, which belong to the other axis
             return open_array(arguments.named_array(array, "mask", None, options), "mask", transposed=True)
         matched = _matched(request, given | {"mask": array})

@@ -11,12 +11,12 @@ from ..planner.groups import WHOLE
 from ..planner.reduction import Input
 from ..storage import DiskArray, MatchedArray, dataset
 from ..storage.grids.patches import Patches
-from ..storage.opening.adapters import is_dataset, is_plain, virtual_array
+from ..storage.opening.adapters import EarlierInput, is_dataset, is_plain, virtual_array
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
 from ..system.errors import CqsaError
-from .earlier_inputs import file_as_begun, frame_as_begun, quirks_of_call
+from .earlier_inputs import file_as_begun, frame_as_begun, quirks_of_call, zarr_as_begun
 from .request import Request
 
 
@@ -44,11 +44,13 @@ def with_parts_opened(request: Request) -> Request:
             opened[key] = _opened(array, spec.name, layout, request)
             if quirks.affects_files:
                 opened[key] = file_as_begun(opened[key], spec.name, quirks, request)
+            if request.layout is None and takes_call_layout(spec):
+                opened[key] = zarr_as_begun(opened[key], spec.name, request)
         array = opened[key]
         has_parts = isinstance(array, DiskArray) and array.stored.has_parts
         if has_parts and spec.along == WHOLE:
             refuse_parts(array.stored, spec.name)
-        if has_parts or (quirks.affects_files and array is not None):
+        if has_parts or isinstance(array, EarlierInput) or (quirks.affects_files and array is not None):
             arrays[spec.name] = array
     for name, array in given.items():
         if quirks.ignores_attrs_of_frames:

@@ -21,7 +21,8 @@ from ...system.wording import type_phrase
 from ..converted import decoded
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
-from ..layout import PAIR_INPUTS, Layout, parse_layout
+from ..layout import LAYOUTS, LSE_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
+from ..layout_attribute import stated_layout
 from ..libraries.backing import backing_datasets, sliced_by_dask
 from ..libraries.dask_arrays import dask_array_in, loaded
 from ..libraries.dataset_storage import is_virtual
@@ -66,11 +67,15 @@ class MatchedArray:
 
 @dataclass(frozen=True, slots=True)
 class EarlierInput:
-    """An open ``array`` in a job that an earlier release began. It is read with the ``quirks`` of that release."""
+    """An open ``array`` in a job that an earlier release began. It is read with the ``quirks`` of that release.
+
+    A ``layout`` replaces the one that the array states.
+    """
 
     array: Any
     dimensions: tuple[Any, ...] | None
     quirks: Quirks
+    layout: Layout | None = None
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -94,6 +99,7 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
     quirks = NO_QUIRKS
     if isinstance(array, EarlierInput):
         quirks = array.quirks
+        layout = layout or array.layout
         array = array.array
     if is_plain(array):
         return memory_source(as_array(array, argument), argument, layout)
@@ -140,6 +146,8 @@ def _sliced_source(
         from ..h5.stored import view_layout
 
         layout = view_layout(dataset, rank, argument, layout)
+    elif layout is None:
+        layout = layout_of_open_zarr(array)
     warn_of_backing_datasets(array, argument)
     dtype = element_dtype(element_type(array, argument), argument)
     axes = parse_layout(layout, rank, argument)
@@ -148,6 +156,20 @@ def _sliced_source(
     if encoding is not None:
         encoding = encoding.with_quirks(quirks)
     return decoded(source, encoding, argument)
+
+
+def layout_of_open_zarr(array: Any) -> Layout | None:
+    """Return the layout that the attributes of a Zarr array state; None for other arrays, or if none fits its rank.
+
+    Other programs have attributes of the same name, and an open array has never been refused for one.
+    """
+    if library_of(array) != "zarr":
+        return None
+    from ..zarr.store import dimensions
+
+    name = stated_layout(array.attrs, dimensions(array), array.shape, str(array.store_path))
+    is_usable = isinstance(name, str) and name in LAYOUTS + LSE_LAYOUTS and len(name) == array.ndim
+    return Layout(name) if is_usable else None
 
 
 def warn_of_backing_datasets(array: Any, argument: str) -> None:
