@@ -97,7 +97,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         jobs = plan_passes(request, passes, opened)
 
         if request.options.durable:
-            run = partial(_run_durable, opened=opened, share=Share(), stop=None)
+            run = partial(_run_durable, opened=opened, share=Share(), stop=None, explains_nan=True)
             with comparing_held_values(request):
                 ended, _ = _run_or_leave_gpu(run, request, passes[0], jobs, opened)
                 require_ended(request.out, ended)
@@ -236,10 +236,13 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
 
 
 @warns_of_lost_threads
-def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[Ended, Plan]:
+def work_on(
+    request: Request, share: Share, stop: Stop | None = None, *, explains_nan: bool = True
+) -> tuple[Ended, Plan]:
     """Compute a share of a durable call, for commands and workers; see ``run_share``.
 
-    Also return the plan of the last pass that this process has reached.
+    Also return the plan of the last pass that this process has reached. If it ``explains_nan``, a process that finds
+    the job finished reads the result to warn of missing values. On a cluster, the caller does that.
     """
     request = checked_request(request)
     warn_of_image_name(request.out)
@@ -248,14 +251,16 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
         jobs = plan_passes(request, passes, opened)
-        run = partial(_run_durable, opened=opened, share=share, stop=stop)
+        run = partial(_run_durable, opened=opened, share=share, stop=stop, explains_nan=explains_nan)
         if share != Share():  # other workers rely on the job's plan
             return run(jobs)
         return _run_or_leave_gpu(run, request, passes[0], jobs, opened)
 
 
-def _run_durable(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
-    filled = filled_inputs(jobs)
+def _run_durable(
+    jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None, *, explains_nan: bool
+) -> tuple[Ended, Plan]:
+    filled = filled_inputs(jobs) if explains_nan else []
     ended, plan = _run_durable_share(jobs, opened, share, stop)
     request = jobs[-1].request
     if filled and not is_unfinished(request.out):

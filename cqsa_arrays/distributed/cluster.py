@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
 import weakref
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from string import digits
 from typing import Any, NamedTuple
 
 from ..calls.destinations import stored_results
+from ..calls.missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.resumable.control import finished, output_path, status, take_lane
@@ -23,11 +25,15 @@ from ..durable.records.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS
+from ..storage.libraries.dask_arrays import computing_with
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
+from .checks import checked_passes, holding_warnings, refuse_reordered_inputs
 from .copies import Copies
-from .inputs import in_files, not_in_a_file
+from .inputs import not_in_a_file, with_copies, with_files_opened
 from .supervision import Supervisor
+
+logger = logging.getLogger("cqsa_arrays")
 
 # ``run(function, arguments, count, supervisor)`` runs at least ``count`` equal tasks on workers, and returns the
 # results.
@@ -54,10 +60,33 @@ class _BegunJob(NamedTuple):
     merge_parts: int
     # Whether the job may search for near points, in order to skip pairs.
     may_search: bool
+    # Those of the plan and the output, which the caller's own checks have not given.
+    warnings: list[str]
 
 
 def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[str, DiskArray]:
     """Run the job of ``request`` on the workers to which ``run`` sends functions, and return its outputs.
+
+    The caller checks the inputs and explains the result as a local call does, because workers may see only copies.
+    """
+    shows_progress = request.options.progress
+    request = with_files_opened(_for_workers(request))
+    with ExitStack() as opened:
+        with computing_with(copies.compute):
+            passes = checked_passes(request, opened)
+        refuse_reordered_inputs(passes)
+        filled = filled_inputs(passes)
+        sent = _refer_to_function(with_copies(request, copies), None)
+        _run_job(run, sent, retries, shows_progress)
+        results = stored_results(request.out, request.reduction, request.locking)
+        with computing_with(copies.compute):
+            explain_nan(results, filled, passes[0].inputs)
+            explain_infinite_scores(results, passes)
+    return results
+
+
+def _run_job(run: Run, request: Request, retries: int, shows_progress: bool | None) -> None:
+    """Finish the job of a ``request`` whose inputs are in files.
 
     1. A worker begins the job, because the plan must suit the devices of the workers.
     2. One task is submitted for each lane. This is repeated while lanes are left, as after the death of workers.
@@ -65,14 +94,14 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
 
     Each task repeats a job's search for near points, so a task of such a job takes lanes until none is free.
     """
-    path = absolute_path(output_path(request.out))
-    shows_progress = request.options.progress
-    request = _for_workers(replace(request, out=path), copies)
+    path = request.out
     with comparing_held_values(request), closing(Supervisor(path, retries)) as supervisor:
         begun = run(_begin, (request,), 1, supervisor)[0]
         if isinstance(begun, CqsaError):  # returned, not raised, so that the cluster does not try again
             raise begun
-        lanes_left, merge_parts, may_search = begun
+        lanes_left, merge_parts, may_search, warnings = begun
+        for warning in warnings:
+            logger.warning("%s", warning)
         if finished(path) is None:
             supervisor.show_progress(shows_progress)
         # Workers restore the request from the job's record, unless it has a function of the caller.
@@ -100,7 +129,6 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
                 is_idle = not now.running and progress == (now.done_pairs, lanes_left)
                 idle_rounds = idle_rounds + 1 if is_idle else 0
                 progress = now.done_pairs, lanes_left
-    return stored_results(path, request.reduction, request.locking)
 
 
 def process_bytes(budget_bytes: int, threads: int, *, gpu: bool) -> int:
@@ -123,8 +151,9 @@ def default_lanes(out: str | os.PathLike[str], options: Options) -> int:
     return LANES if is_new and options.lanes == 1 else options.lanes
 
 
-def _for_workers(request: Request, copies: Copies) -> Request:
-    """Return ``request`` with its inputs in files, and paths that are the same for every process."""
+def _for_workers(request: Request) -> Request:
+    """Return ``request`` with paths that are the same for every process. Raises ArgumentError for some options."""
+    out = absolute_path(output_path(request.out))
     options = request.options
     for name in ("max_time", "trace", "cpu_lanes"):
         given = getattr(options, name)
@@ -132,10 +161,9 @@ def _for_workers(request: Request, copies: Copies) -> Request:
             sentence = "this option does not apply on a cluster"
             remedy = "Leave it out. To stop, interrupt the call."
             raise ArgumentError(name, given, "nothing, on a cluster", remedy, sentence=sentence)
-    check_target(request.out, (), overwrite=True, of_job=True)
+    check_target(out, (), overwrite=True, of_job=True)
     scratch = None if options.scratch is None else absolute_path(options.scratch)
-    request = replace(request, options=replace(options, scratch=scratch, progress=False))
-    return _refer_to_function(in_files(request, copies), None)
+    return replace(request, out=out, options=replace(options, scratch=scratch, progress=False))
 
 
 def _refer_to_function(request: Request, refer: Callable[[Any], Any] | None) -> Request:
@@ -157,18 +185,22 @@ def _begin(request: Request) -> _BegunJob | CqsaError:
     """
     request = _refer_to_function(request, weakref.ref)
     try:
-        plans = plan_call(request)
-        for name, operand in plans[0].problem.named.items():
-            if name in PAIRS and not operand.on_disk:  # other workers could not read it
-                raise not_in_a_file(name.rstrip(digits), "an array in memory")
-        ended, stored_plan = work_on(request, BEGIN, Stop(None, time.monotonic()))
-        may_search = any(plan.may_skip and plan.problem.attention.bias is None for plan in plans)
-        if len(plans) == 1:  # an existing job may have another plan than a new one
-            plans = (stored_plan,)
-        merge_parts = max(1, *(plan.merge_parts for plan in plans))
-        return _BegunJob(ended.left, merge_parts, may_search)
+        with holding_warnings() as of_inputs, ExitStack() as opened:  # the caller has given these
+            checked_passes(request, opened)
+        with holding_warnings() as warnings:
+            plans = plan_call(request)
+            for name, operand in plans[0].problem.named.items():
+                if name in PAIRS and not operand.on_disk:  # other workers could not read it
+                    raise not_in_a_file(name.rstrip(digits), "an array in memory")
+            ended, stored_plan = work_on(request, BEGIN, Stop(None, time.monotonic()), explains_nan=False)
     except (ArgumentError, BudgetError) as error:
         return error
+    may_search = any(plan.may_skip and plan.problem.attention.bias is None for plan in plans)
+    if len(plans) == 1:  # an existing job may have another plan than a new one
+        plans = (stored_plan,)
+    merge_parts = max(1, *(plan.merge_parts for plan in plans))
+    new_warnings = [warning for warning in dict.fromkeys(warnings) if warning not in of_inputs]
+    return _BegunJob(ended.left, merge_parts, may_search, new_warnings)
 
 
 def _take_lane(
@@ -183,8 +215,8 @@ def _take_lane(
             return  # no lane is left, so do not repeat the search for near points
         if with_function is None:
             options = Options(durable=True, check_inputs=check_inputs, progress=False)
-            take_lane(out, share, device=None, memory=memory, options=options)
+            take_lane(out, share, device=None, memory=memory, options=options, explains_nan=False)
         elif finished(out) is None:
             options = replace(with_function.options, restart=False, overwrite=False)  # the job has begun
             request = replace(with_function, options=options)
-            work_on(_refer_to_function(request, weakref.ref), share)
+            work_on(_refer_to_function(request, weakref.ref), share, explains_nan=False)

@@ -19,7 +19,8 @@ from ..storage import check_target, read_whole
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
-from ..storage.libraries.dask_arrays import computed_in_caller
+from ..storage.libraries.dask_arrays import computed_in_caller, computing_with
+from ..storage.libraries.sliced import element_type
 from ..storage.metadata.conventions import library_of, missing_marks
 from ..storage.metadata.dimensions import is_file_name, pandas_index
 from ..storage.metadata.stored_labels import LEVELS
@@ -43,10 +44,6 @@ def is_copied(array: Any) -> bool:
     return is_lazy(array) or (library_of(array) == "xarray" and hasattr(array, "dtype"))
 
 
-def _compute_here(array: Any) -> Any:
-    return computed_in_caller(array)
-
-
 class Copies:
     """Writes arrays block by block to the folder ``out + ".inputs"``. ``compute`` returns the value of a Dask array.
 
@@ -54,37 +51,39 @@ class Copies:
     after its Dask array, but the data behind that name may have changed.
     """
 
-    def __init__(self, compute: Callable[[Any], Any] = _compute_here) -> None:
-        self._compute = compute
+    def __init__(self, compute: Callable[[Any], Any] = computed_in_caller) -> None:
+        self.compute = compute
         self._written: set[str] = set()
 
     def place_of(self, array: Any, argument: str, request: Request) -> str | None:
         """Return the path of a Zarr array with the content of ``array``; None unless it is a Dask or xarray array."""
         if not is_copied(array):
             return None
-        if not (find_spec("dask") and find_spec("zarr")):
-            remedy = "Pass the name of its file, or install them: pip install dask zarr."
-            expected = "the packages dask and zarr, which copy it"
-            sentence = "copying it for the workers needs the packages dask and zarr"
-            raise ArgumentError(argument, type_phrase(array), expected, remedy, sentence=sentence)
         from dask.base import tokenize
 
-        _check_copyable(array, argument)
         is_distributed = array.chunks is not None  # other arrays are in this process, or are read by it
-        if not is_distributed:
-            array = array.chunk("auto")
-        name = array.name if is_lazy(array) else f"xarray-{tokenize(array)}"
+        chunked = array if is_distributed else array.chunk("auto")
+        name = chunked.name if is_lazy(chunked) else f"xarray-{tokenize(chunked)}"
         store = f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', name)}.zarr"
         continues_job = is_unfinished(request.out) and not request.options.restart
         if store not in self._written and not (continues_job and os.path.exists(store)):
+            with computing_with(self.compute):
+                dtype = element_type(array, argument)  # a packed variable of netCDF4 declares integers
             with as_storage_error(f"{argument} cannot be copied to {store}"):
-                _copy(array, argument, store, request, self._compute if is_distributed else _compute_here)
+                compute = self.compute if is_distributed else computed_in_caller
+                _copy(chunked, dtype, argument, store, request, compute)
         self._written.add(store)
         # The copy of an xarray array is a Zarr group, which holds its labels beside the values.
         return store if is_lazy(array) else os.path.join(store, VALUES)
 
 
-def _check_copyable(array: Any, argument: str) -> None:
+def check_copyable(array: Any, argument: str) -> None:
+    """Raise ArgumentError unless ``Copies`` can write this array of Dask or xarray."""
+    if not (find_spec("dask") and find_spec("zarr")):
+        remedy = "Pass the name of its file, or install them: pip install dask zarr."
+        expected = "the packages dask and zarr, which copy it"
+        sentence = "copying it for the workers needs the packages dask and zarr"
+        raise ArgumentError(argument, type_phrase(array), expected, remedy, sentence=sentence)
     if array.dtype.kind not in "biuf" and array.dtype != BFLOAT16:
         raise ArgumentError(argument, f"dtype {array.dtype}", "real numbers", "Convert it with astype.")
     if not array.ndim or not array.size > 0:  # Dask's unknown lengths are NaN
@@ -92,17 +91,20 @@ def _check_copyable(array: Any, argument: str) -> None:
         raise ArgumentError(argument, f"shape {array.shape}", "axes with known lengths of at least 1", remedy)
 
 
-def _copy(array: Any, argument: str, store: str, request: Request, compute: Callable[[Any], Any]) -> None:
-    """Write ``array`` to a temporary Zarr store, which then replaces ``store``.
+def _copy(
+    array: Any, dtype: np.dtype, argument: str, store: str, request: Request, compute: Callable[[Any], Any]
+) -> None:
+    """Write ``array``, whose blocks have this ``dtype``, to a temporary Zarr store, which then replaces ``store``.
 
     If ``store`` already has the same content, it is kept: the output may exist already, and refer to that copy.
     ``array`` is a Dask array, or an xarray array that wraps one.
     """
-    if array.dtype.kind not in "biu":  # Zarr compresses the copy, but only masks and counts shrink much
+    if dtype.kind not in "biu":  # Zarr compresses the copy, but only masks and counts shrink much
+        size_bytes = array.size * dtype.itemsize
         try:
-            require_free_space(os.path.dirname(request.out), array.nbytes)
+            require_free_space(os.path.dirname(request.out), size_bytes)
         except OSError as error:
-            raise no_room_error(os.path.dirname(store), array.nbytes, error) from error
+            raise no_room_error(os.path.dirname(store), size_bytes, error) from error
     os.makedirs(os.path.dirname(store), exist_ok=True)
     temporary = f"{store}.{secrets.token_hex(4)}"
     if is_lazy(array):
@@ -113,7 +115,7 @@ def _copy(array: Any, argument: str, store: str, request: Request, compute: Call
         name = VALUES
     try:
         lazy = lazy.rechunk(lazy.chunksize)  # Zarr needs equal blocks
-        new = _create(array, argument, temporary, lazy.chunksize)
+        new = _create(array, dtype, argument, temporary, lazy.chunksize)
         old = _comparable_array(store, name, new)
         write = partial(_write_block, new=new, old=old, argument=argument)
         # Each block is written by a task, whose result is one boolean: whether it differs from ``old``.
@@ -142,16 +144,16 @@ def _comparable_array(store: str, name: str, new: Any) -> Any:
     return old if is_alike else None
 
 
-def _create(array: Any, argument: str, store: str, chunks: tuple[int, ...]) -> Any:
+def _create(array: Any, dtype: np.dtype, argument: str, store: str, chunks: tuple[int, ...]) -> Any:
     """Return an empty Zarr array like ``array``, with its names and coordinates."""
     import zarr
 
     marks = missing_marks(array, argument)
     attributes: dict[str, Any] = {key: np.asarray(mark).tolist() for key, mark in marks.items()}
-    dtype = array.dtype.newbyteorder("=")
-    if array.dtype == BFLOAT16:  # Zarr has no such type
+    if dtype == BFLOAT16:  # Zarr has no such type
         dtype = np.dtype(np.uint16)
         attributes["dtype"] = "bfloat16"
+    dtype = dtype.newbyteorder("=")
     settings = {"shape": array.shape, "chunks": chunks, "dtype": dtype, "attributes": attributes, "zarr_format": 3}
     if is_lazy(array):
         return zarr.create_array(store, **settings)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import named_array
-from ..calls.doubtful_arrays import warn_of_doubtful_arrays
 from ..calls.input_files import protect_places
-from ..calls.masks import checked_mask, with_arrays
+from ..calls.masks import with_arrays
+from ..calls.open_inputs import with_matched_parameters
 from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
 from ..scoring.masking.condition import Condition
@@ -21,47 +21,81 @@ from ..storage import DiskArray, dataset, place_of
 from ..storage.flat import raw
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.inputs import MASKS
-from ..storage.layout import NO_LAYOUT, TOKENS_FIRST, Layout
+from ..storage.layout import NO_LAYOUT, TOKENS_FIRST, Layout, parse_layout
 from ..storage.libraries.host import base_memmap
 from ..storage.libraries.places import FileRegion, places_behind
 from ..storage.metadata.conventions import library_of
 from ..storage.opening.adapters import check_open, is_dataset
 from ..system.errors import ArgumentError, CqsaError
 from ..system.wording import type_phrase
-from .copies import Copies, is_copied
+from .copies import Copies, check_copyable, is_copied
+
+# Takes an array, the name of its argument and its layout, and returns the array that replaces it.
+_Change = Callable[[Any, str, str | Layout | None], Any]
 
 
-def in_files(request: Request, copies: Copies) -> Request:
-    """Return ``request`` with DiskArrays as inputs. Raises ArgumentError for those that workers cannot reach."""
+def with_files_opened(request: Request) -> Request:
+    """Return ``request`` with a DiskArray for each input that is in a file, and with its labelled parameters matched.
 
-    def open_array(array: Any, argument: str, layout: str | Layout | None = None) -> Any:
-        if isinstance(array, Patches):
-            array.open_cells().close()  # raises if its shape has changed
-            return array.with_array(open_array(array.array, argument, TOKENS_FIRST))
-        # A place is the name of an array in a file, such as "x.h5:/q". Dask and xarray arrays are copied to get one.
-        place = copies.place_of(array, argument, request)
-        if not place:
-            place = _place_of_open(array, argument)
+    Arrays of Dask and xarray stay as they are. Raises ArgumentError for inputs that workers cannot reach.
+    """
+
+    def open_array(array: Any, argument: str, layout: str | Layout | None) -> Any:
+        if is_copied(array):
+            check_copyable(array, argument)
+            return array
+        # A place is the name of an array in a file, such as "x.h5:/q".
+        place = _place_of_open(array, argument)
+        if place and isinstance(array, np.ndarray):  # a map has no layout, even if its file states one
+            layout = layout or parse_layout(None, array.ndim, argument)
         return named_array(place or array, argument, layout, request.options)
 
-    request = with_parts_opened(request)
-    request = replace(request, mask=checked_mask(request.mask))  # so that the user's function is called only once
-    given = _given_arrays(request)
-    warn_of_doubtful_arrays(given)  # workers see only the copies
-    _protect_copied_files(request, given.values())
+    request = _with_changed_inputs(with_parts_opened(request), open_array)
+    for spec in request.reduction.all_inputs:
+        array = cells_of(request.arrays.get(spec.name))
+        if isinstance(array, DiskArray) or is_copied(array):
+            continue
+        if spec.made_by is None:
+            raise not_in_a_file(spec.name, type_phrase(array))
+        if array is not None:  # only attention_backward takes these from the caller
+            raise not_in_a_file("forward", "statistics in memory", "Pass the file that attention has written.")
+    # A mask loses its recipe when its arrays are replaced. As in any job, coordinates without an index reorder nothing.
+    request = with_matched_parameters(request.with_state(reorders_unindexed=False))
+    return _with_changed_pairs(request, open_array)
+
+
+def with_copies(request: Request, copies: Copies) -> Request:
+    """Return a request ``with_files_opened``, with a DiskArray in the place of each array of Dask or xarray."""
+
+    def open_copy(array: Any, argument: str, layout: str | Layout | None) -> Any:
+        place = copies.place_of(array, argument, request)
+        return named_array(place, argument, layout, request.options) if place else array
+
+    _protect_copied_files(request, _given_arrays(request).values())
+    return _with_changed_pairs(_with_changed_inputs(request, open_copy), open_copy)
+
+
+def _with_changed_inputs(request: Request, change: _Change) -> Request:
+    """Return ``request`` with ``change`` applied to the inputs of its reduction."""
     inputs = {}
     for spec in request.reduction.all_inputs:
-        if spec.made_by is not None and spec.name not in request.arrays:  # an earlier pass computes it
-            continue
-        layout = request.layout if takes_call_layout(spec) else None
-        array = open_array(request.arrays.get(spec.name), spec.name, layout)
-        if not isinstance(cells_of(array), DiskArray):
-            if spec.made_by is not None:  # only attention_backward takes these from the caller
-                raise not_in_a_file("forward", "statistics in memory", "Pass the file that attention has written.")
-            raise not_in_a_file(spec.name, type_phrase(cells_of(array)))
-        inputs[spec.name] = array
-    mask = with_arrays(request.mask, lambda array: open_array(array, "mask"))
-    return replace(request.with_arrays(inputs), mask=mask, bias=open_array(request.bias, "bias"))
+        if spec.name in request.arrays:
+            layout = request.layout if takes_call_layout(spec) else None
+            inputs[spec.name] = _changed(request.arrays[spec.name], spec.name, layout, change)
+    return request.with_arrays(inputs)
+
+
+def _with_changed_pairs(request: Request, change: _Change) -> Request:
+    """Return ``request`` with ``change`` applied to its bias, and to the arrays of its mask."""
+    mask = with_arrays(request.mask, lambda array: _changed(array, "mask", None, change))
+    return replace(request, mask=mask, bias=_changed(request.bias, "bias", None, change))
+
+
+def _changed(array: Any, argument: str, layout: str | Layout | None, change: _Change) -> Any:
+    if not isinstance(array, Patches):
+        return change(array, argument, layout)
+    array.open_cells().close()  # raises if its shape has changed
+    return array.with_array(change(array.array, argument, TOKENS_FIRST))
 
 
 def _given_arrays(request: Request) -> dict[str, Any]:

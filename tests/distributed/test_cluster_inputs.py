@@ -1,9 +1,7 @@
 """What a call asks of Ray, and how open arrays reach workers. A stand-in for Ray runs pickled tasks in this process."""
 
 import os
-import pickle
 from contextlib import nullcontext
-from types import ModuleType, SimpleNamespace
 
 import h5py
 import ml_dtypes
@@ -12,6 +10,7 @@ import pytest
 import xarray
 import zarr
 from support.cases.part_files import join_virtually, save_parts
+from support.ray_stand_in import Crashed, Ray
 from support.systems import require_posix
 
 import cqsa_arrays as cqsa
@@ -19,35 +18,6 @@ from cqsa_arrays.distributed import attend, run
 
 X = np.random.default_rng(0).standard_normal((2, 40, 4), "f4")
 GIB, MIB = 1 << 30, 1 << 20
-
-
-class Crashed(Exception):
-    pass
-
-
-class Ray(ModuleType):
-    exceptions = SimpleNamespace(
-        WorkerCrashedError=Crashed, NodeDiedError=Crashed, LocalRayletDiedError=Crashed, OutOfMemoryError=Crashed
-    )
-
-    def __init__(self, *nodes, after_task=lambda: None):
-        super().__init__("ray")
-        self.nodes, self.after_task = lambda: [{"Alive": True, "Resources": one} for one in nodes], after_task
-
-    def remote(self, **asked):
-        self.asked = asked
-        return lambda function: SimpleNamespace(remote=lambda *given: (object(), function, pickle.dumps(given)))
-
-    def wait(self, tasks, timeout):
-        return tasks[:1], tasks[1:]
-
-    def get(self, tasks):
-        results = [function(*pickle.loads(given)) for _, function, given in tasks]
-        self.after_task()
-        return results
-
-    def cancel(self, task):
-        pass
 
 
 @pytest.fixture(autouse=True)

@@ -245,13 +245,13 @@ def lane_of(ended: Ended, lane: int | None) -> int | None:
 
 def take_lane(
     out: str, share: Share, *, device: str | None, memory: float | str | None, options: Options,
-    named: Mapping[str, Any] | None = None, stop: Stop | None = None,
+    named: Mapping[str, Any] | None = None, stop: Stop | None = None, explains_nan: bool = True,
 ) -> Ended:  # fmt: skip
-    """Compute ``share`` of the job that writes ``out``. See ``share.run_share``."""
+    """Compute ``share`` of the job that writes ``out``. See ``work_on``."""
     if finished(out) is None:
         try:
             request = resumed(out, device=device, memory=memory, options=options, named=named, moves=False)
-            ended, _ = work_on(request, share, stop)
+            ended, _ = work_on(request, share, stop, explains_nan=explains_nan)
             return ended
         except (ArgumentError, StorageError):
             if finished(out) is None:  # otherwise another process has finished it

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from ...system.library_internals import (
@@ -13,6 +16,8 @@ from ...system.library_internals import (
 )
 from ...system.lost_threads import note_lost_threads
 from ..metadata.conventions import library_of
+
+_COMPUTE: ContextVar[Callable[[Any], Any] | None] = ContextVar("dask_compute", default=None)
 
 
 def dask_array_in(array: Any) -> Any:
@@ -28,10 +33,23 @@ def loaded(array: Any) -> Any:
 
 def computed(collection: Any) -> Any:
     """Return ``collection.compute()``. Under h5py's lock, the caller does the work of this process's other threads."""
+    compute = _COMPUTE.get()
+    if compute is not None:
+        return compute(collection)
     if holds_h5py_lock() and _can_replace_threads(collection):
         note_lost_threads()
         return computed_in_caller(collection)
     return collection.compute()
+
+
+@contextmanager
+def computing_with(compute: Callable[[Any], Any]) -> Iterator[None]:
+    """Let ``computed`` use this function on the calling thread. The cluster of a call need not be Dask's default."""
+    token = _COMPUTE.set(compute)
+    try:
+        yield
+    finally:
+        _COMPUTE.reset(token)
 
 
 def computed_in_caller(collection: Any) -> Any:
