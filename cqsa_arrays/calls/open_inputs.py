@@ -270,6 +270,9 @@ def _open_pairs(
     stored = request.attention
 
     def open_array(array: Any, name: str, transposed: bool = False) -> TokenSource:
+        if stored is not None and isinstance(array, DiskArray):
+            # Keep the axes that the record has given it. By default, a vector would lie along the keys.
+            array = MatchedArray(array, array.layout, {})
         source = masks.open_pairs(array, name, inputs, transposed=transposed)
         return masks.usable_pairs(_opened_for(request, source, stack), array, name, inputs)
 

@@ -103,6 +103,11 @@ class DrawnCall:
         return [scale * slopes @ k, dk, dv]
 
 
+def exact_results(operation, q, k, v, seen=np.True_, added=0.0):
+    """Return ``DrawnCall.exact`` for these arrays of four axes. Gradients are those for q as ``grad_output``."""
+    return DrawnCall(operation, "none", q, k, v, q, seen, added, {}, {}, in_files=False).exact()
+
+
 def _other_mask(kind, rng, batch, queries, keys):
     """Return a mask of this ``kind``, or None, and the pairs that it shows."""
     i = np.arange(queries)[:, None]
