@@ -7,7 +7,6 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.dense import dense
-from support.cases.durable_cases import await_next_file_time
 from support.cases.key_vector_calls import (
     OPERATIONS,
     assert_close,
@@ -27,7 +26,6 @@ from cqsa_arrays.durable.records.folder import JobFolder
 from cqsa_arrays.durable.records.job_record import read_job_record
 from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.planner import streaming
-from cqsa_arrays.storage.key_vectors import KeyVectors
 from cqsa_arrays.storage.reading.contiguous import ContiguousSource
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
@@ -159,24 +157,6 @@ def test_a_job_and_its_checks_read_only_pieces(monkeypatch, operation):
         np.testing.assert_allclose(cqsa.open("out.h5:/out")[-1:], exact, atol=1e-5)
     assert cqsa.verify("out.h5", rows=4, progress=False).passed
     assert compare_with_device("out.h5", "cpu", rows=8).passed
-
-
-def test_a_process_hashes_a_vector_once_until_its_file_changes(monkeypatch):
-    write_inputs(3000)
-    choose_paging(monkeypatch, is_paged=True)
-    pieces = KeyVectors.pieces
-    hashed = []
-    monkeypatch.setattr(KeyVectors, "pieces", lambda *arguments: hashed.append(1) or pieces(*arguments))
-    x = "in.h5:/x"
-    cqsa.attention_backward(x, x, x, x, bias="in.h5:/weights", device="cpu", out="out.h5", options=QUIET)
-    assert cqsa.verify("out.h5", rows=4, progress=False).passed
-    assert len(hashed) == 1
-
-    await_next_file_time()
-    with h5py.File("in.h5", "r+") as file:
-        file["weights"][1234] += 1
-    with pytest.raises(cqsa.StorageError, match=r"bias: .* has changed"):
-        cqsa.verify("out.h5", rows=4, progress=False)
 
 
 def added_by_a_job():

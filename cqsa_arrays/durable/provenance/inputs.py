@@ -29,7 +29,7 @@ from ...storage.boxes.source import BoxSource
 from ...storage.grids.geometry import PatchGeometry
 from ...storage.grids.patches import ARRAY
 from ...storage.grids.source import geometry_of, patches_in
-from ...storage.integrity.content import Check, full_hash, never_stop
+from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
 from ...storage.layout import MAX_FILE_RANK, NO_LAYOUT
 from ...storage.libraries.sliced import SlicedSource
 from ...storage.opening.references import parse_reference
@@ -45,7 +45,6 @@ from ...system.platforms import host
 from ...system.wording import Choice
 from ..records.earlier_records import upgraded
 from ..records.record_file import Fields
-from .samples import sampled_hashes
 
 # Limit for sizes in HDF5, and for inodes and times of file systems.
 LARGEST = 2**64
@@ -365,17 +364,16 @@ def describe_input(source: Source, *, full: bool = False, check: Check = never_s
     shape = identity["shape"]
     size = identity.get("size")
     assert isinstance(shape, list)
-    sample, spread = sampled_hashes(hashed, hints, check)
     return KnownInput(
         layout=_recorded_layout(stored).name,
         shape=recorded_shape(tuple(shape)),
         dtype=hashed.dtype.name,
         size=size if isinstance(size, int) else None,
-        sample=sample,
+        sample=sampled_hash(hashed, check),
         full=full_hash(hashed, check) if full else None,
         hints=hints,
         transposed="transposed" in identity,
-        spread=spread or None,
+        spread=spread_hash(hashed, check) or None,
         quirks=Quirks.of_marks(identity),
     )
 
