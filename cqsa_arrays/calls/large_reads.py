@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from ..engine import Inputs
 from ..planner import Budget, Plan, Problem
+from ..storage.inputs import PAIRS
 from ..system.devices import Gpu
 from ..system.errors import BudgetError, CqsaError
 from .arguments import operand_of, piece_memory
@@ -49,11 +50,12 @@ def with_reads(problem: Problem, inputs: Inputs, gpu: Gpu | None, *, has_room: b
             continue
         inputs[name].use_large_reads(has_room=has_room)
         new = operand_of(inputs[name], problem.compute_dtype, gpu)
-        if (new.staging_bytes, new.description) != (operand.staging_bytes, operand.description):
+        # Other inputs may share their caches, which only the first of them counts.
+        held_bytes = new.held_bytes if name in PAIRS else operand.held_bytes
+        updated = replace(operand, staging_bytes=new.staging_bytes, held_bytes=held_bytes, description=new.description)
+        if updated != operand:
             pieces = None if operand.pieces is None else piece_memory(inputs[name], problem.compute_dtype, gpu)
-            changed[name] = replace(
-                operand, staging_bytes=new.staging_bytes, description=new.description, pieces=pieces
-            )
+            changed[name] = replace(updated, pieces=pieces)
     return problem.with_operands(**changed) if changed else problem
 
 

@@ -245,6 +245,8 @@ def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
             raise with_chunk_advice(error, checked.inputs, on_gpu=gpu is not None) from None
         lean = with_reads(problem, checked.inputs, gpu, has_room=False)
         plan = adopted_plan(lean, budget, options, gpu, gpu.name if gpu else "cpu", record)
+    for source in checked.inputs.named.values():
+        source.innermost.release_unplanned()
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
     return replace(plan, device_reason=checked.device_reason)

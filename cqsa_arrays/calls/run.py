@@ -228,7 +228,7 @@ def _with_earlier_on_gpu(request: Request, jobs: list[Job], results: dict[str, A
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
-    with ExitStack() as opened:
+    with watching_recomputation(), ExitStack() as opened:  # as in a run, whose plan counts the arrays that it keeps
         passes = check_call(request, opened)
         check_likely_mistakes(request, passes)
         jobs = plan_passes(request, passes, opened)

@@ -64,7 +64,9 @@ class ConvertedSource(WrappedSource, TokenSource):
         return grid.joined() if has_room else grid
 
     def use_large_reads(self, *, has_room: bool) -> None:
+        self.held_bytes -= self.original.held_bytes
         self.original.use_large_reads(has_room=has_room)
+        self.held_bytes += self.original.held_bytes
         self._grid = self._new_grid(self.cell, has_room=has_room)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:

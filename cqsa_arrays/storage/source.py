@@ -80,6 +80,9 @@ class Source(ABC):
         if self.chunk_cache is not None:
             self.chunk_cache.folder = folder
 
+    def release_unplanned(self) -> None:  # noqa: B027 - most sources keep nothing between passes
+        """Free what an earlier pass has kept of this input, unless the plan of this pass has room for it."""
+
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether writing to ``array`` could change this input."""
         return False
@@ -143,7 +146,8 @@ class TokenSource(Source):
     def use_large_reads(self, *, has_room: bool) -> None:
         """Read many short sequences at a time, and in whole chunks, if the budget ``has_room`` for that.
 
-        This changes ``staging_bytes``. Until it is called, a source makes small reads. No thread may read meanwhile.
+        This changes ``staging_bytes``, and the ``held_bytes`` of a mask or bias. Until it is called, a source makes
+        small reads. No thread may read meanwhile.
         """
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:

@@ -1,4 +1,7 @@
-"""Warn of a Dask array such as ``x - x.mean(0)``, for which Dask computes the reduction again in every slice."""
+"""Dask computes the reduction in an array such as ``x - x.mean(0)`` again for every slice.
+
+So a call keeps what it can of its Dask arrays, and warns if it has to take many slices of such an array.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from typing import Any
+
+import numpy as np
 
 from ...system.library_internals import dask_shared_elements
 from .dask_arrays import dask_array_in
@@ -22,6 +28,16 @@ SLICES_BEFORE_CHECK = 5
 MIN_CHUNKS = 5
 
 
+@dataclass(slots=True)
+class KeptResults:
+    """What one call has computed of the Dask array ``lazy``: the type of its slices, and perhaps all its ``values``."""
+
+    lazy: Any
+    slice_dtype: np.dtype | None = None
+    values: np.ndarray | None = None
+    lock: threading.Lock = field(default_factory=threading.Lock)  # held while the values are computed
+
+
 class RecomputationWatch:
     """Counts the slices that one call takes of its Dask arrays, from any thread. It warns at most once."""
 
@@ -29,6 +45,16 @@ class RecomputationWatch:
         self._lock = threading.Lock()
         self._slices: Counter[str] = Counter()
         self._has_warned = False
+        self._kept: dict[int, KeptResults] = {}
+
+    def kept_results(self, lazy: Any) -> KeptResults:
+        """Return the record of a Dask array, which is the same whenever the call opens that array."""
+        return self._kept.setdefault(id(lazy), KeptResults(lazy))  # users may give two arrays one name
+
+    def release(self) -> None:
+        """Free the values, even if an error's traceback still refers to their sources."""
+        for kept in self._kept.values():
+            kept.values = None
 
     def count_slice(self, array: Any, label: str, axis: int | None) -> None:
         """Count a slice of a watched ``array``. Slices advance along ``axis``; None stands for all axes."""
@@ -55,16 +81,24 @@ _WATCH: ContextVar[RecomputationWatch | None] = ContextVar("recomputation_watch"
 @contextmanager
 def watching_recomputation() -> Iterator[None]:
     """Give the inputs that are opened in this block one watch, which all passes of a call share."""
-    token = _WATCH.set(RecomputationWatch())
+    watch = RecomputationWatch()
+    token = _WATCH.set(watch)
     try:
         yield
     finally:
+        watch.release()
         _WATCH.reset(token)
 
 
 def watch_for(array: Any) -> RecomputationWatch | None:
     """Return the watch of the current call; None outside a call, or if Dask does not compute ``array``."""
     return None if dask_array_in(array) is None else _WATCH.get()
+
+
+def kept_results_of(array: Any) -> KeptResults | None:
+    """Return what the current call keeps of ``array``; None if ``watch_for`` has no watch for it."""
+    watch = watch_for(array)
+    return None if watch is None else watch.kept_results(dask_array_in(array))
 
 
 def _is_recomputed(array: Any, axis: int | None) -> bool:

@@ -23,8 +23,8 @@ from ...system.library_internals import dask_prototype
 from ...system.platforms import host
 from ...system.wording import type_phrase
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
-from ..key_vectors import piece_keys
-from ..layout import Layout
+from ..key_vectors import has_key_pieces, piece_keys
+from ..layout import PAIR_INPUTS, Layout
 from ..metadata.conventions import (
     attributes_of,
     check_zero_fill,
@@ -49,7 +49,7 @@ from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
 from .netcdf_cache import input_cache
 from .overlap import share_elements
-from .recomputation import watch_for
+from .recomputation import kept_results_of, watch_for
 from .tensors import refuse_unreadable
 from .transposed import transposed_selection
 from .views import RowSliced, viewed_dataset
@@ -315,10 +315,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
         declared = np.dtype(array.dtype)
         if declared.name in SUPPORTED:
             return SUPPORTED[declared.name]  # in this machine's byte order, to which slices are converted
-    # Any other declared type may be decoded to floats, so read one element.
-    key = (slice(0, 1),) * len(array.shape)
-    with read_errors(argument, key):
-        dtype = _stored_slice(array, key, argument).dtype
+    dtype = _slice_dtype(array, argument)  # any other declared type may be decoded to floats
     refuse_open_matlab_object(array, argument)
     if dtype.kind in "iu" and str(attributes_of(array).get("dtype")) == "bfloat16":
         remedy = f"Pass an HDF5 dataset by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
@@ -326,6 +323,30 @@ def element_type(array: Any, argument: str) -> np.dtype:
         sentence = "it holds integers that an attribute marks as the bits of bfloat16 numbers"
         raise ArgumentError(argument, found, "numbers, not their bits", remedy, sentence=sentence)
     return dtype
+
+
+def _slice_dtype(array: Any, argument: str) -> np.dtype:
+    """Return the type of a slice of one element. A call asks Dask only once, which may compute a reduction for it."""
+    kept = kept_results_of(array)
+    if kept is not None and kept.slice_dtype is not None:
+        return kept.slice_dtype
+    key = (slice(0, 1),) * len(array.shape)
+    with read_errors(argument, key):
+        dtype = _stored_slice(array, key, argument).dtype
+    if kept is not None:
+        kept.slice_dtype = dtype
+    return dtype
+
+
+def _outer_slice(values: np.ndarray, key: tuple[Any, ...]) -> np.ndarray:
+    """Return ``values[key]`` as xarray would: each array of indices selects along its own axis."""
+    if all(isinstance(part, slice) for part in key):
+        return values[key]
+    indices = [
+        np.arange(*part.indices(length)) if isinstance(part, slice) else part
+        for part, length in zip(key, values.shape, strict=True)
+    ]
+    return values[np.ix_(*indices)]
 
 
 def read_errors(label: str, key: object) -> AbstractContextManager[None]:
@@ -498,6 +519,10 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         if is_sparse(array) and array.format == "csc" and layout.name == "dn":  # its columns are the tokens
             self._array = array
         self._use_chunks(self.chunks)
+        # Dask would repeat a reduction for each piece of a key vector. So one that has room is computed whole.
+        may_keep = label in PAIR_INPUTS and has_key_pieces(self) and not only_divides(array)
+        self._kept = kept_results_of(array) if may_keep else None
+        self._kept_bytes = 0  # its size, if the budget has room for it
 
     @property
     def _reads_stored_chunks(self) -> bool:
@@ -525,6 +550,30 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         if chunks != self.chunks:
             self._use_chunks(chunks)
         self._read_grid = self._joined_grid() if has_room and not self.is_tall else self._grid
+        if self._kept is not None:
+            self.held_bytes -= self._kept_bytes
+            self._kept_bytes = math.prod(self.shape) * self.dtype.itemsize if has_room else 0
+            self.held_bytes += self._kept_bytes
+
+    def release_unplanned(self) -> None:
+        if self._kept is not None and not self._kept_bytes:
+            self._kept.values = None
+
+    def _library_slice(self, key: tuple[Any, ...], *, cuts_chunks: bool = False) -> np.ndarray:
+        values = self._kept_values()
+        if values is None:
+            return super()._library_slice(key, cuts_chunks=cuts_chunks)
+        return _outer_slice(values, key)
+
+    def _kept_values(self) -> np.ndarray | None:
+        """Return all elements of a Dask array, which the call computes once; None if it has no room for them."""
+        kept = self._kept
+        if kept is None:
+            return None
+        with kept.lock:
+            if kept.values is None and self._kept_bytes:
+                kept.values = as_block(kept.lazy, self._label)
+            return kept.values
 
     def _joined_grid(self) -> ChunkGrid:
         if self.chunks is None or 0 in self.shape:
@@ -547,7 +596,8 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         chunk_bytes = math.prod(self._grid.cell) * self.dtype.itemsize
         if self.is_tall:
             return (CHUNK_COPIES + 1) * chunk_bytes + min(chunk_bytes, PIECE_BYTES)
-        return 2 * self._read_grid.box_bytes + CHUNK_COPIES * chunk_bytes
+        slice_bytes = max(2 * self._read_grid.box_bytes, self._kept_bytes)  # Dask holds all chunks to join them
+        return slice_bytes + CHUNK_COPIES * chunk_bytes
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
@@ -587,7 +637,8 @@ class SlicedSource(SlicedInput, ChunkedTokens):
 
     def column_staging_bytes(self, columns: int) -> int:
         chunk_elements = 0 if self.chunks is None else math.prod(self._grid.cell)
-        return (columns + CHUNK_COPIES * chunk_elements) * self.dtype.itemsize
+        slice_bytes = max(columns * self.dtype.itemsize, self._kept_bytes)  # as in ``staging_bytes``
+        return slice_bytes + CHUNK_COPIES * chunk_elements * self.dtype.itemsize
 
     def find_masked_token(self) -> int | None:
         """Return a token with a masked element, in the array's own order; None if there is none."""
