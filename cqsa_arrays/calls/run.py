@@ -41,6 +41,7 @@ from .call_key import CallDescription, describe_call
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .grids import has_patches
 from .input_files import protect_input_files
+from .integer_vectors import check_integer_vectors
 from .likely_mistakes import check_likely_mistakes
 from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
@@ -95,6 +96,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
                 return results
 
         jobs = plan_passes(request, passes, opened)
+        check_integer_vectors(request, jobs[0])
 
         if request.options.durable:
             run = partial(_run_durable, opened=opened, share=Share(), stop=None, explains_nan=True)
@@ -251,6 +253,7 @@ def work_on(
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
         jobs = plan_passes(request, passes, opened)
+        check_integer_vectors(request, jobs[0])
         run = partial(_run_durable, opened=opened, share=share, stop=stop, explains_nan=explains_nan)
         if share != Share():  # other workers rely on the job's plan
             return run(jobs)
