@@ -26,6 +26,7 @@ from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS
 from ..storage.libraries.dask_arrays import computing_with
+from ..storage.libraries.recomputation import watching_recomputation
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
 from .checks import checked_passes, holding_warnings, refuse_reordered_inputs
@@ -71,7 +72,7 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
     """
     shows_progress = request.options.progress
     request = with_files_opened(_for_workers(request))
-    with ExitStack() as opened:
+    with watching_recomputation(), ExitStack() as opened:
         with computing_with(copies.compute):
             passes = checked_passes(request, opened)
         refuse_reordered_inputs(passes)
