@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import pkgutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
@@ -32,16 +32,24 @@ class Recipe:
     by_position: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle ``function`` by its name, which other decorators may have given to a wrapper."""
+        """Pickle ``function`` by its name, which other decorators may have given to a wrapper.
+
+        The nested operands go first, from the innermost on. Otherwise a long chain would exceed the recursion limit.
+        """
         name = f"{self.function.__module__}:{self.function.__qualname__}"
         arguments = {argument: _in_memory(value) for argument, value in self.arguments.items()}
-        return _named_recipe, (name, arguments, self.partners, self.by_position)
+        operands = nested_operands(self.arguments.values())
+        return _recipe_after, (operands, name, arguments, self.partners, self.by_position)
 
 
 def _in_memory(value: Any) -> Any:
     """Load a lazy array of xarray. Its source may not be picklable, or may be out of another process's reach."""
     is_of_xarray = has_labels(value) and hasattr(type(value), "compute")
     return value.compute() if is_of_xarray else value
+
+
+def _recipe_after(operands: list[Any], name: str, *values: Any) -> Recipe:
+    return _named_recipe(name, *values)
 
 
 def _named_recipe(name: str, *values: Any) -> Recipe:
@@ -55,6 +63,22 @@ class Rebuildable:
 def recipe_of(value: object) -> Recipe | None:
     """Return how a mask or score was made, if labelled arrays went into it."""
     return getattr(value, "__dict__", {}).get("_label_recipe")
+
+
+def nested_operands(values: Iterable[object]) -> list[Any]:
+    """Return those ``values`` that have a recipe, and the like in their recipes: each once, and after its operands."""
+    ordered: dict[int, object] = {}
+    waiting = [value for value in values if recipe_of(value)]
+    while waiting:
+        recipe = recipe_of(waiting[-1])
+        assert recipe is not None
+        operands = [value for value in recipe.arguments.values() if recipe_of(value) and id(value) not in ordered]
+        if operands:
+            waiting += reversed(operands)
+        else:
+            value = waiting.pop()
+            ordered[id(value)] = value
+    return list(ordered.values())
 
 
 def has_labels(value: object) -> bool:

@@ -103,6 +103,15 @@ def test_several_batch_axes_keep_the_offset_of_a_condition():
 
 
 @each_duplicate
+def test_a_long_chain_of_masks_keeps_its_labels(duplicate):
+    mask = cqsa.segments(pd.Series(IDS, LABELS["time"]).sort_values())
+    for width in range(600, 0, -1):
+        mask = mask & cqsa.window(width + 3, 0)
+    expected = cqsa.attention(VALUES, VALUES, VALUES, mask=cqsa.segments(IDS) & cqsa.window(4, 0))
+    assert_close(cqsa.attention(X, X, X, mask=duplicate(mask)).values, expected)
+
+
+@each_duplicate
 def test_bandwidths_keep_their_labels(duplicate):
     widths = np.array([0.5, 1, 2, 4])
     score = duplicate(cqsa.gaussian(pd.Series(widths, LABELS["feature"])[::-1]))

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from ...scoring.recipes import has_labels, recipe_of
+from ...scoring.recipes import has_labels, nested_operands, recipe_of
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..disk_array import DiskArray
@@ -183,7 +183,11 @@ def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -
 
 def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None, *, reorders_unindexed: bool) -> Any:
     """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
-    return _rebuild(mask_or_score, _axes_of_both(q, k, layout, reorders_unindexed), reorders_unindexed)
+    axes = _axes_of_both(q, k, layout, reorders_unindexed)
+    rebuilt: dict[int, Any] = {}  # by the id of the original
+    for value in nested_operands([mask_or_score]):
+        rebuilt[id(value)] = _rebuild(value, rebuilt, axes, reorders_unindexed)
+    return rebuilt.get(id(mask_or_score), mask_or_score)
 
 
 def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
@@ -200,12 +204,11 @@ def _axes_of_both(q: Any, k: Any, layout: str | None, reorders_unindexed: bool) 
     return axes
 
 
-def _rebuild(value: Any, axes: Mapping[str, _Axes], reorders_unindexed: bool) -> Any:
-    """Rebuild a mask or score, and those nested in it, from aligned arguments. Other values are returned unchanged."""
+def _rebuild(value: Any, rebuilt: Mapping[int, Any], axes: Mapping[str, _Axes], reorders_unindexed: bool) -> Any:
+    """Rebuild a mask or score from aligned arguments, and from its ``rebuilt`` operands."""
     recipe = recipe_of(value)
-    if recipe is None:
-        return value
-    arguments = {name: _rebuild(argument, axes, reorders_unindexed) for name, argument in recipe.arguments.items()}
+    assert recipe is not None
+    arguments = {name: rebuilt.get(id(argument), argument) for name, argument in recipe.arguments.items()}
     if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
         # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
         ids = arguments["query_ids"]
