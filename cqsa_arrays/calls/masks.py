@@ -23,6 +23,7 @@ from ..scoring.masking.tables import SLICE_PIECES
 from ..scoring.masking.visible import resolved
 from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..storage.converted import DecodedSource
+from ..storage.metadata.conventions import library_of
 from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
@@ -217,7 +218,8 @@ def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = 
             _check_broadcast(source, array, argument, inputs)
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
     source = as_source(array, argument)
-    if isinstance(array, DiskArray) and "d" not in source.layout.name:
+    is_in_file = isinstance(array, DiskArray) or library_of(array) in ("h5py", "zarr")
+    if is_in_file and "d" not in source.layout.name:
         logger.warning(
             "%s is a result with one element for each head and token, and these apply to the queries. To apply them to"
             " the keys, pass cqsa.open(name)[...][..., None, :]", argument,

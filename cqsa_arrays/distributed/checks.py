@@ -25,15 +25,17 @@ _HELD_WARNINGS: ContextVar[list[str] | None] = ContextVar("held_warnings", defau
 def checked_passes(request: Request, stack: ExitStack) -> list[Pass]:
     """Refuse the arguments of ``request``, or warn of them, as a local call does. ``stack`` closes the inputs.
 
-    No device is chosen, because this machine need not be like those of the workers.
+    Inputs that a local call would reorder are refused too. No device is chosen, because this machine need not be like
+    those of the workers.
     """
     request = checked_request(replace(request, device="cpu", dry_run=True))
     passes = check_call(request, stack, compares_devices=False)
+    _refuse_reordered_inputs(passes)
     check_likely_mistakes(request, passes)
     return passes
 
 
-def refuse_reordered_inputs(passes: Sequence[Pass]) -> None:
+def _refuse_reordered_inputs(passes: Sequence[Pass]) -> None:
     """Raise ArgumentError for an input that a local call reorders by its labels. Workers read files as they are."""
     for checked in passes:
         for name, source in checked.inputs.named.items():

@@ -8,7 +8,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from string import digits
 from typing import Any, NamedTuple
@@ -25,13 +25,13 @@ from ..durable.records.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS
-from ..storage.libraries.dask_arrays import computing_with
+from ..storage.libraries.dask_arrays import computed_in_caller, computing_with
 from ..storage.libraries.recomputation import watching_recomputation
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
-from .checks import checked_passes, holding_warnings, refuse_reordered_inputs
+from .checks import checked_passes, holding_warnings
 from .copies import Copies
-from .inputs import not_in_a_file, with_copies, with_files_opened
+from .inputs import not_in_a_file, with_copies, with_files_opened, with_read_backs
 from .supervision import Supervisor
 
 logger = logging.getLogger("cqsa_arrays")
@@ -61,7 +61,7 @@ class _BegunJob(NamedTuple):
     merge_parts: int
     # Whether the job may search for near points, in order to skip pairs.
     may_search: bool
-    # Those of the plan and the output, which the caller's own checks have not given.
+    # The worker's warnings about the plan and the output. The caller has already warned about the inputs.
     warnings: list[str]
 
 
@@ -72,18 +72,26 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
     """
     shows_progress = request.options.progress
     request = with_files_opened(_for_workers(request))
-    with watching_recomputation(), ExitStack() as opened:
-        with computing_with(copies.compute):
-            passes = checked_passes(request, opened)
-        refuse_reordered_inputs(passes)
-        filled = filled_inputs(passes)
+    with watching_recomputation():  # the check and the copy then ask Dask only once for the type of an array
+        with computing_with(copies.compute), ExitStack() as opened:
+            passes = checked_passes(with_read_backs(request, copies), opened)
+            may_explain_nan = bool(filled_inputs(passes)) or passes[0].attention.score.formula is not None
         sent = _refer_to_function(with_copies(request, copies), None)
-        _run_job(run, sent, retries, shows_progress)
-        results = stored_results(request.out, request.reduction, request.locking)
-        with computing_with(copies.compute):
-            explain_nan(results, filled, passes[0].inputs)
-            explain_infinite_scores(results, passes)
+    _run_job(run, sent, retries, shows_progress)
+    results = stored_results(request.out, request.reduction, request.locking)
+    if may_explain_nan:
+        _explain_nan(results, with_read_backs(request, copies))
     return results
+
+
+def _explain_nan(results: dict[str, DiskArray], request: Request) -> None:
+    """Warn of NaN in the ``results`` of a finished job, as a local call does."""
+    # The results are complete, even if an input cannot be opened again.
+    with suppress(CqsaError), computing_with(computed_in_caller), ExitStack() as opened:
+        with holding_warnings():  # they were given before the job
+            passes = checked_passes(request, opened)
+        explain_nan(results, filled_inputs(passes), passes[0].inputs)
+        explain_infinite_scores(results, passes)
 
 
 def _run_job(run: Run, request: Request, retries: int, shows_progress: bool | None) -> None:
@@ -186,7 +194,7 @@ def _begin(request: Request) -> _BegunJob | CqsaError:
     """
     request = _refer_to_function(request, weakref.ref)
     try:
-        with holding_warnings() as of_inputs, ExitStack() as opened:  # the caller has given these
+        with holding_warnings() as input_warnings, ExitStack() as opened:  # the caller has given these
             checked_passes(request, opened)
         with holding_warnings() as warnings:
             plans = plan_call(request)
@@ -200,7 +208,7 @@ def _begin(request: Request) -> _BegunJob | CqsaError:
     if len(plans) == 1:  # an existing job may have another plan than a new one
         plans = (stored_plan,)
     merge_parts = max(1, *(plan.merge_parts for plan in plans))
-    new_warnings = [warning for warning in dict.fromkeys(warnings) if warning not in of_inputs]
+    new_warnings = [warning for warning in dict.fromkeys(warnings) if warning not in input_warnings]
     return _BegunJob(ended.left, merge_parts, may_search, new_warnings)
 
 

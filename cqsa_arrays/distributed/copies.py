@@ -20,7 +20,7 @@ from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with
-from ..storage.libraries.sliced import element_type
+from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
 from ..storage.metadata.conventions import library_of, missing_marks
 from ..storage.metadata.dimensions import is_file_name, pandas_index
 from ..storage.metadata.stored_labels import LEVELS
@@ -54,27 +54,68 @@ class Copies:
     def __init__(self, compute: Callable[[Any], Any] = computed_in_caller) -> None:
         self.compute = compute
         self._written: set[str] = set()
+        self._read_backs: dict[str, Any] = {}
 
     def place_of(self, array: Any, argument: str, request: Request) -> str | None:
         """Return the path of a Zarr array with the content of ``array``; None unless it is a Dask or xarray array."""
         if not is_copied(array):
             return None
-        from dask.base import tokenize
-
         is_distributed = array.chunks is not None  # other arrays are in this process, or are read by it
         chunked = array if is_distributed else array.chunk("auto")
-        name = chunked.name if is_lazy(chunked) else f"xarray-{tokenize(chunked)}"
-        store = f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', name)}.zarr"
-        continues_job = is_unfinished(request.out) and not request.options.restart
-        if store not in self._written and not (continues_job and os.path.exists(store)):
+        store = _store_of(chunked, request)
+        if not self._has_copy(store, request):
             with computing_with(self.compute):
                 dtype = element_type(array, argument)  # a packed variable of netCDF4 declares integers
             with as_storage_error(f"{argument} cannot be copied to {store}"):
                 compute = self.compute if is_distributed else computed_in_caller
                 _copy(chunked, dtype, argument, store, request, compute)
         self._written.add(store)
-        # The copy of an xarray array is a Zarr group, which holds its labels beside the values.
-        return store if is_lazy(array) else os.path.join(store, VALUES)
+        return _values_in(store, array)
+
+    def read_back(self, array: Any, request: Request) -> Any:
+        """Return an array like ``array`` whose values come from its copy, if Dask computes it and it has a copy.
+
+        Each slice of the original could compute all of its source again, and that source may be gone.
+        """
+        if not is_copied(array) or array.chunks is None:
+            return array
+        store = _store_of(array, request)
+        if not self._has_copy(store, request):
+            return array
+        if store not in self._read_backs:  # inputs of the same array must stay the same
+            values = _lazy_values(_values_in(store, array), is_masked=may_have_masked_elements(array))
+            self._read_backs[store] = values if is_lazy(array) else array.copy(deep=False, data=values)
+        return self._read_backs[store]
+
+    def _has_copy(self, store: str, request: Request) -> bool:
+        continues_job = is_unfinished(request.out) and not request.options.restart
+        return store in self._written or (continues_job and os.path.exists(store))
+
+
+def _store_of(chunked: Any, request: Request) -> str:
+    """Return the path of the copy of a Dask array, or of an xarray array that wraps one."""
+    from dask.base import tokenize
+
+    name = chunked.name if is_lazy(chunked) else f"xarray-{tokenize(chunked)}"
+    return f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', name)}.zarr"
+
+
+def _values_in(store: str, array: Any) -> str:
+    """Return the path of the values. The copy of an xarray array is a group, which holds its labels beside them."""
+    return store if is_lazy(array) else os.path.join(store, VALUES)
+
+
+def _lazy_values(path: str, *, is_masked: bool) -> Any:
+    """Return the values of a copy as a Dask array. The copy has NaN where the original ``is_masked``."""
+    import dask.array
+    import zarr
+
+    with as_storage_error(f"the copy {path} cannot be read", kinds=SLICE_ERRORS):
+        stored = zarr.open_array(path, mode="r")
+    values = dask.array.from_array(stored, chunks=stored.chunks, name=False)
+    if stored.attrs.get("dtype") == "bfloat16":
+        return values.view(BFLOAT16)
+    return dask.array.ma.masked_invalid(values) if is_masked else values
 
 
 def check_copyable(array: Any, argument: str) -> None:

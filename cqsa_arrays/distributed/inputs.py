@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -21,11 +21,11 @@ from ..storage import DiskArray, dataset, place_of
 from ..storage.flat import raw
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.inputs import MASKS
-from ..storage.layout import NO_LAYOUT, TOKENS_FIRST, Layout, parse_layout
+from ..storage.layout import NO_LAYOUT, PAIR_INPUTS, TOKENS_FIRST, Layout, parse_layout
 from ..storage.libraries.host import base_memmap
 from ..storage.libraries.places import FileRegion, places_behind
 from ..storage.metadata.conventions import library_of
-from ..storage.opening.adapters import check_open, is_dataset
+from ..storage.opening.adapters import EarlierInput, as_source, check_open, is_dataset
 from ..system.errors import ArgumentError, CqsaError
 from ..system.wording import type_phrase
 from .copies import Copies, check_copyable, is_copied
@@ -44,6 +44,11 @@ def with_files_opened(request: Request) -> Request:
         if is_copied(array):
             check_copyable(array, argument)
             return array
+        if isinstance(array, EarlierInput):  # workers apply the quirks of a job themselves
+            layout = layout or array.layout
+            array = array.array
+        if argument in PAIR_INPUTS and request.k is not None:
+            _refuse_vector_of_queries(array, argument)
         # A place is the name of an array in a file, such as "x.h5:/q".
         place = _place_of_open(array, argument)
         if place and isinstance(array, np.ndarray):  # a map has no layout, even if its file states one
@@ -75,6 +80,15 @@ def with_copies(request: Request, copies: Copies) -> Request:
     return _with_changed_pairs(_with_changed_inputs(request, open_copy), open_copy)
 
 
+def with_read_backs(request: Request, copies: Copies) -> Request:
+    """Return a request ``with_files_opened``, in which the Dask arrays that have copies read these."""
+
+    def read_back(array: Any, argument: str, layout: str | Layout | None) -> Any:
+        return copies.read_back(array, request)
+
+    return _with_changed_pairs(_with_changed_inputs(request, read_back), read_back)
+
+
 def _with_changed_inputs(request: Request, change: _Change) -> Request:
     """Return ``request`` with ``change`` applied to the inputs of its reduction."""
     inputs = {}
@@ -96,6 +110,18 @@ def _changed(array: Any, argument: str, layout: str | Layout | None, change: _Ch
         return change(array, argument, layout)
     array.open_cells().close()  # raises if its shape has changed
     return array.with_array(change(array.array, argument, TOKENS_FIRST))
+
+
+def _refuse_vector_of_queries(array: Any, argument: str) -> None:
+    """Raise ArgumentError for an open dataset that a local call applies to the queries, but by its name to the keys."""
+    if not (is_dataset(array) and array and array.ndim == 1):
+        return
+    with closing(as_source(array, argument)) as source:
+        if "d" in source.layout.name:
+            return
+    found = "an open vector whose attribute layout puts it along the queries"
+    remedy = "To apply it to the keys, pass its name. For the queries, save it as a column of shape (N, 1)."
+    raise ArgumentError(argument, found, "its name, on a cluster", remedy, sentence=f"it is {found}")
 
 
 def _given_arrays(request: Request) -> dict[str, Any]:

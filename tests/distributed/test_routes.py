@@ -5,7 +5,9 @@ import pickle
 from collections import Counter
 from contextlib import ExitStack, chdir
 
+import dask
 import dask.array as da
+import h5py
 import netCDF4
 import numpy as np
 import pandas as pd
@@ -51,6 +53,10 @@ def resumed(arrays, keywords):
 
 def on_cluster(arrays, keywords, client=None):
     return attend(client or Ray(), *arrays, **keywords, out="cluster.h5", memory="1GiB", lanes=2)
+
+
+def interrupt():
+    raise KeyboardInterrupt
 
 
 def outcome(route, arrays, keywords, caplog):
@@ -137,6 +143,74 @@ def over_distance(product, query, key):
 def test_an_infinite_score_is_explained(caplog):
     on_cluster([LABELLED] * 3, {"score": over_distance})
     assert caplog.text.count("although the inputs are finite") == 1
+
+
+@pytest.mark.parametrize("cause", ["score", "fill value", "mask"])
+def test_nan_is_explained_from_the_copies(cause, caplog):
+    computed = []
+
+    def counted(block):
+        computed.append(len(block))
+        return block
+
+    source = da.from_array(X, chunks=(6, 4)).map_blocks(counted, meta=X[:0])
+    v = {
+        "score": source,
+        "fill value": xr.DataArray(source, attrs={"_FillValue": X[20, 1]}),
+        "mask": da.ma.masked_equal(source, X[20, 1]),
+    }[cause]
+    arrays = [LABELLED, v, v]
+    keywords = {"score": over_distance} if cause == "score" else {}
+    _, warnings = outcome(local, arrays, keywords, caplog)
+    computed.clear()
+    assert outcome(on_cluster, arrays, keywords, caplog)[1] == warnings
+    assert len(warnings) == 1
+    assert sum(computed) == len(X)
+
+
+def test_a_stopped_job_continues_from_its_copies_alone():
+    keep = X[:, 0] > 0
+    np.save("keep.npy", keep)
+    mask = da.from_delayed(dask.delayed(np.load, pure=True)("keep.npy"), keep.shape, bool)
+
+    with pytest.raises(KeyboardInterrupt):
+        on_cluster([LABELLED] * 3, {"mask": mask}, Ray(after_task=interrupt))
+    os.remove("keep.npy")
+    assert_close(on_cluster([LABELLED] * 3, {"mask": mask})[...], cqsa.attention(X, X, X, mask=keep))
+
+
+def test_named_bandwidths_get_no_warning_before_a_refusal(caplog):
+    q = LABELLED.assign_coords(feature=[1, 2, 3, 4])
+    score = cqsa.gaussian(pd.Series([1.0, 2, 3, 4], [1, 2, 3, 4]))
+    with pytest.raises(cqsa.ArgumentError, match=r"^k: its labels of 'feature'"):
+        on_cluster([q, q[:, ::-1], q], {"score": score})
+    assert caplog.messages == []
+
+
+def test_an_open_result_as_a_vector_of_the_keys(caplog):
+    expected = cqsa.attention(X, X, X, bias=np.array(cqsa.column_sums(X, X, out="sums.zarr")))
+    for route in (local, on_cluster):
+        assert_close(np.array(route([LABELLED] * 3, {"bias": zarr.open_array("sums.zarr/sums", mode="r")})), expected)
+    assert caplog.messages == []
+
+    cqsa.column_sums(X, X, out="sums.h5")
+    with h5py.File("sums.h5") as file:  # its layout holds, which a name could not tell the workers
+        local([X] * 3, {"bias": file["sums"]})
+        assert "these apply to the queries" in caplog.text
+        with pytest.raises(cqsa.ArgumentError, match="To apply it to the keys, pass its name"):
+            on_cluster([LABELLED] * 3, {"bias": file["sums"]})
+    assert_close(
+        on_cluster([LABELLED] * 3, {"bias": "sums.h5:/sums", "options": cqsa.Options(overwrite=True)})[...], expected
+    )
+
+
+def test_a_job_keeps_the_layout_that_replaced_that_of_a_zarr_array():
+    x = X.reshape(10, 3, 4)
+    arrays = [zarr.create_array("x.zarr", data=x, attributes={"layout": "nhd"})] * 3
+
+    with pytest.raises(KeyboardInterrupt):
+        on_cluster(arrays, {"layout": "hnd"}, Ray(after_task=interrupt))
+    assert_close(on_cluster(arrays, {})[...], cqsa.attention(x, x, x))
 
 
 def test_a_map_of_a_log_sum_exp_has_the_axes_of_any_bias():

@@ -116,13 +116,13 @@ def is_frame(array: object) -> bool:
     return pandas is not None and isinstance(array, (pandas.DataFrame, pandas.Series))
 
 
-def _may_have_masked_elements(array: Any) -> bool:
+def may_have_masked_elements(array: Any) -> bool:
     """Whether slices of ``array`` may have masked elements. Reads nothing from a file, and computes nothing."""
     if isinstance(array, np.ma.MaskedArray):
         return bool(np.ma.is_masked(array))
     if library_of(array) == "dask":
         prototype = dask_prototype(array)
-        return isinstance(prototype, np.ma.MaskedArray) or _may_have_masked_elements(prototype)
+        return isinstance(prototype, np.ma.MaskedArray) or may_have_masked_elements(prototype)
     return is_frame(array) or library_of(array) == "netCDF4" or mask_of(array) is not None
 
 
@@ -426,7 +426,7 @@ class SlicedInput(Source):
     @lazy_attribute
     def may_be_masked(self) -> bool:
         """Whether it may have masked elements, which are read as NaN."""
-        return _may_have_masked_elements(self.array)
+        return may_have_masked_elements(self.array)
 
     def _read_slice(
         self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...], *, cuts_chunks: bool = False

@@ -161,9 +161,10 @@ def _sliced_source(
 def layout_of_open_zarr(array: Any) -> Layout | None:
     """Return the layout that the attributes of a Zarr array state; None for other arrays, or if none fits its rank.
 
-    Other programs have attributes of the same name, and an open array has never been refused for one.
+    Other programs have attributes of the same name, and an open array has never been refused for one. The axis of a
+    vector depends on the argument, as it does for a name.
     """
-    if library_of(array) != "zarr":
+    if library_of(array) != "zarr" or array.ndim <= 1:
         return None
     from ..zarr.store import dimensions
 
