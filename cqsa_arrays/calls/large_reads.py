@@ -50,7 +50,7 @@ def with_reads(problem: Problem, inputs: Inputs, gpu: Gpu | None, *, has_room: b
             continue
         inputs[name].use_large_reads(has_room=has_room)
         new = operand_of(inputs[name], problem.compute_dtype, gpu)
-        # Other inputs may share their caches, which only the first of them counts.
+        # Inputs other than masks and biases may share a cache, which only the first of them counts.
         held_bytes = new.held_bytes if name in PAIRS else operand.held_bytes
         updated = replace(operand, staging_bytes=new.staging_bytes, held_bytes=held_bytes, description=new.description)
         if updated != operand:

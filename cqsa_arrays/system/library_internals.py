@@ -198,13 +198,32 @@ def dask_shared_elements(array: Any, axis: int, indices: Iterable[int]) -> float
 
     Nothing is computed. Chunks in memory are no tasks. The result is 0 for an array that is built from expressions.
     """
+    return sum(_dask_shared_layers(array, axis, indices).values())
+
+
+def dask_waiting_bytes(array: Any, axis: int, indices: Iterable[int]) -> float:
+    """Estimate the bytes of those shared tasks that wait for a reduction while all of ``array`` is computed.
+
+    These are the ones that an unshared layer reads too, as ``x`` is in ``x - x.mean()``.
+    """
+    shared = _dask_shared_layers(array, axis, indices)
+    if not shared:
+        return 0
+    layers = _dask_layers(array)
+    read_later = set().union(*(array.dask.dependencies[name] for name in layers if name not in shared))
+    itemsizes = {name: np.dtype(layers[name].collection_annotations.get("dtype")).itemsize for name in shared}
+    return sum(elements * itemsizes[name] for name, elements in shared.items() if name in read_later)
+
+
+def _dask_shared_layers(array: Any, axis: int, indices: Iterable[int]) -> dict[str, float]:
+    """Return ``dask_shared_elements`` by the name of each layer."""
     from dask.core import istask
 
     layers = _dask_layers(array)
     if not layers:
-        return 0
+        return {}
     shared = set.intersection(*(_dask_needed_keys(array, axis, index) for index in indices))
-    elements = 0.0
+    elements: dict[str, float] = {}
     for key in shared:
         layer = layers.get(key[0]) if isinstance(key, tuple) else None
         if layer is None or not layer.collection_annotations:  # it is not the layer of an array
@@ -215,7 +234,7 @@ def dask_shared_elements(array: Any, axis: int, indices: Iterable[int]) -> float
             continue
         layer_elements = math.prod(layer.collection_annotations.get("shape", (0,)))
         if not math.isnan(layer_elements):  # Dask's unknown lengths are NaN
-            elements += layer_elements / len(layer)
+            elements[key[0]] = elements.get(key[0], 0) + layer_elements / len(layer)
     return elements
 
 

@@ -194,6 +194,17 @@ def test_a_plan_counts_the_values_only_if_they_fit():
     assert tight.problem.paged_names == ("bias",)
 
 
+@pytest.mark.parametrize(("memory", "is_kept"), [("48MiB", False), ("256MiB", True)])
+def test_a_plan_counts_the_source_that_waits_for_a_reduction(memory, is_kept):
+    keys = 3_000_000
+    x = np.broadcast_to(np.ones(2), (keys, 2))
+    features = da.random.default_rng(0).random((keys, 8), chunks=(1 << 17, 8))
+    bias = (features - features.mean(0)).max(1).astype("f2")
+    plan = cqsa.plan(x[:2], x, x, bias=bias, memory=memory, device="cpu")
+    assert (kept_bytes(plan) > 0) == is_kept
+    assert (plan.memory_bytes > features.nbytes) == is_kept
+
+
 def added_by_long_call(memory):
     long_call(memory, keys=LONG // 16)()
     return added_by(long_call(memory))

@@ -17,7 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from ...system.library_internals import dask_shared_elements
+from ...system.caches import lazy_attribute
+from ...system.library_internals import dask_shared_elements, dask_waiting_bytes
 from .dask_arrays import dask_array_in
 
 logger = logging.getLogger("cqsa_arrays")
@@ -28,7 +29,7 @@ SLICES_BEFORE_CHECK = 5
 MIN_CHUNKS = 5
 
 
-@dataclass(slots=True)
+@dataclass  # no slots: lazy attributes live in the instance's dictionary
 class KeptResults:
     """What one call has computed of the Dask array ``lazy``: the type of its slices, and perhaps all its ``values``."""
 
@@ -37,9 +38,19 @@ class KeptResults:
     values: np.ndarray | None = None
     lock: threading.Lock = field(default_factory=threading.Lock)  # held while the values are computed
 
+    @lazy_attribute
+    def waiting_bytes(self) -> int:
+        """The chunks of its source that Dask holds until a reduction ends, if it computes all values at once."""
+        try:
+            axis = _longest_axis(self.lazy)
+            return int(dask_waiting_bytes(self.lazy, axis, _distant_chunks(self.lazy, axis)))
+        except Exception:  # a graph may hold layers of any library
+            logger.debug("the graph of a Dask array cannot be examined", exc_info=True)
+            return 0
+
 
 class RecomputationWatch:
-    """Counts the slices that one call takes of its Dask arrays, from any thread. It warns at most once."""
+    """Holds what one call keeps of its Dask arrays, and counts their slices, from any thread. It warns at most once."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -108,12 +119,20 @@ def _is_recomputed(array: Any, axis: int | None) -> bool:
     """
     try:
         if axis is None:
-            axis = array.numblocks.index(max(array.numblocks))
-        chunks = array.numblocks[axis]
-        if chunks < MIN_CHUNKS:
+            axis = _longest_axis(array)
+        if array.numblocks[axis] < MIN_CHUNKS:
             return False
-        distant = (0, chunks // 2, chunks - 1)  # the ends alone are neighbours if the array wraps around
-        return bool(2 * dask_shared_elements(array, axis, distant) >= math.prod(array.shape))
+        return bool(2 * dask_shared_elements(array, axis, _distant_chunks(array, axis)) >= math.prod(array.shape))
     except Exception:  # a graph may hold layers of any library, and advice must not end the call
         logger.debug("the graph of a Dask array cannot be examined", exc_info=True)
         return False
+
+
+def _longest_axis(array: Any) -> int:
+    """Return the axis with the most chunks."""
+    return array.numblocks.index(max(array.numblocks))
+
+
+def _distant_chunks(array: Any, axis: int) -> tuple[int, ...]:
+    chunks = array.numblocks[axis]
+    return 0, chunks // 2, chunks - 1  # the ends alone are neighbours if the array wraps around

@@ -555,6 +555,13 @@ class SlicedSource(SlicedInput, ChunkedTokens):
             self._kept_bytes = math.prod(self.shape) * self.dtype.itemsize if has_room else 0
             self.held_bytes += self._kept_bytes
 
+    @property
+    def _computing_bytes(self) -> int:
+        """What Dask holds beside the kept values: their source during a reduction, then all chunks to join them."""
+        if self._kept is None or not self._kept_bytes:
+            return 0
+        return max(self._kept_bytes, self._kept.waiting_bytes)
+
     def release_unplanned(self) -> None:
         if self._kept is not None and not self._kept_bytes:
             self._kept.values = None
@@ -596,7 +603,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         chunk_bytes = math.prod(self._grid.cell) * self.dtype.itemsize
         if self.is_tall:
             return (CHUNK_COPIES + 1) * chunk_bytes + min(chunk_bytes, PIECE_BYTES)
-        slice_bytes = max(2 * self._read_grid.box_bytes, self._kept_bytes)  # Dask holds all chunks to join them
+        slice_bytes = max(2 * self._read_grid.box_bytes, self._computing_bytes)
         return slice_bytes + CHUNK_COPIES * chunk_bytes
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
@@ -637,7 +644,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
 
     def column_staging_bytes(self, columns: int) -> int:
         chunk_elements = 0 if self.chunks is None else math.prod(self._grid.cell)
-        slice_bytes = max(columns * self.dtype.itemsize, self._kept_bytes)  # as in ``staging_bytes``
+        slice_bytes = max(columns * self.dtype.itemsize, self._computing_bytes)
         return slice_bytes + CHUNK_COPIES * chunk_elements * self.dtype.itemsize
 
     def find_masked_token(self) -> int | None:
