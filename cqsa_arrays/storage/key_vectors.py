@@ -153,12 +153,12 @@ class KeyVectors(WrappedSource, TokenSource):
     def pieces(self, batch: int, head: int) -> Iterator[np.ndarray]:
         """Yield the elements of one head as the source reads them, a piece at a time. None of them is kept."""
         for keys in Range(0, self.shape[2]).split(self._piece.keys):
-            yield self._read_box(Range(batch, batch + 1), Range(head, head + 1), keys)[0, 0]
+            yield self.read_box(Range(batch, batch + 1), Range(head, head + 1), keys)[0, 0]
 
     def _elements(self, entries: Range, heads: Range, keys: Range) -> np.ndarray:
         """Return the elements of a part of one piece."""
         if not self._capacity:
-            return self._read_box(entries, heads, keys)
+            return self.read_box(entries, heads, keys)
         batch, all_heads, all_keys, _ = self.shape
         piece_entries = _piece_around(entries, self._piece.entries, batch)
         piece_heads = _piece_around(heads, self._piece.heads, all_heads)
@@ -168,11 +168,12 @@ class KeyVectors(WrappedSource, TokenSource):
             if box not in self._kept:
                 if len(self._kept) == self._capacity:
                     self._kept.popitem(last=False)
-                self._kept[box] = self._read_box(*box)
+                self._kept[box] = self.read_box(*box)
             self._kept.move_to_end(box)
             return self._kept[box][entries.within(piece_entries), heads.within(piece_heads), keys.within(piece_keys)]
 
-    def _read_box(self, entries: Range, heads: Range, keys: Range) -> np.ndarray:
+    def read_box(self, entries: Range, heads: Range, keys: Range) -> np.ndarray:
+        """Return elements as the source reads them, (entries, heads, keys). None of them is kept."""
         return self.original.read_columns(entries, heads, _ONE_ROW, keys)[:, :, 0]
 
 

@@ -41,10 +41,10 @@ def checked_keys(monkeypatch, runs):
     counts = Counter()
 
     class Counted(KeyVectors):
-        def pieces(self, *head):
-            for piece in super().pieces(*head):
-                counts[self.innermost.dtype.name] += len(piece)
-                yield piece
+        def read_box(self, *box):
+            elements = super().read_box(*box)
+            counts[self.innermost.dtype.name] += elements.size
+            return elements
 
     monkeypatch.setattr("cqsa_arrays.calls.integer_vectors.KeyVectors", Counted)
     return counts
@@ -188,3 +188,50 @@ def test_the_check_stays_within_a_budget_that_is_a_quarter_of_the_mask():
     for name, keys in (("short.npy", 1 << 18), ("long.npy", 1 << 22)):
         np.save(name, np.r_[np.ones(keys - 1, "i8"), 2])
     assert in_fresh_process(added_by_refusal) < 8 << 20
+
+
+@pytest.mark.parametrize("second_length", [0, 1000])
+def test_flags_that_the_run_does_not_read_may_be_missing(second_length, runs):
+    keys = 200_000
+    k = np.random.default_rng(0).standard_normal((2, 1, keys, 2))
+    flags = np.ones((2, 1, 1, keys), "i1")
+    flags[1, ..., 150_000:] = -1
+    np.save("flags.npy", flags)
+    padding = cqsa.lengths([keys, second_length])
+    out = cqsa.attention(k[:, :, :4], k, k, mask=padding & "flags.npy", device="cpu")
+    assert_close(out, cqsa.attention(k[:, :, :4], k, k, mask=padding, device="cpu"))
+
+    runs.clear()
+    with pytest.raises(cqsa.ArgumentError, match="the integer -1"):
+        cqsa.attention(k[:, :, :4], k, k, mask=cqsa.lengths([0, 150_001]) & "flags.npy", device="cpu")
+    assert not runs
+
+
+@pytest.mark.parametrize("is_paged", [False, True])
+def test_hidden_flags_that_the_run_reads_are_refused_at_once(is_paged, monkeypatch):
+    """Both entries are in one group, and so are read up to the same key."""
+    runs = choose_paging(monkeypatch, is_paged=is_paged)
+    flags = np.ones((2, 1, 1, KEYS), "i1")
+    flags[1, ..., 1400:] = -1
+    np.save("flags.npy", flags)
+    assert_refused_at_once(runs, "the integer -1", mask=cqsa.lengths([KEYS, 500]) & "flags.npy")
+
+
+def test_a_shared_vector_is_checked_for_the_entry_that_sees_most(runs):
+    assert_refused_at_once(runs, "the integer 2", mask=cqsa.lengths([5, KEYS]) & write_flags(2))
+
+
+def test_the_heads_of_a_chunk_are_checked_together(monkeypatch, runs):
+    with h5py.File("flags.h5", "w") as file:
+        file.create_dataset("x", data=np.ones((2, 2, 1, KEYS), "i1"), chunks=(2, 2, 1, 50), compression="gzip")
+    boxes = []
+
+    class Listed(KeyVectors):
+        def read_box(self, *box):
+            boxes.append(box)
+            return super().read_box(*box)
+
+    monkeypatch.setattr("cqsa_arrays.calls.integer_vectors.KeyVectors", Listed)
+    call(mask="flags.h5:/x")
+    assert {(len(entries), len(heads)) for entries, heads, _ in boxes} == {(2, 2)}
+    assert sum(len(keys) for *_, keys in boxes) == KEYS
