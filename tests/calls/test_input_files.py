@@ -366,7 +366,7 @@ def test_a_forward_file_is_kept_by_a_worker_in_another_folder(monkeypatch):
 @pytest.mark.parametrize("zarr_format", [2, 3])
 @pytest.mark.parametrize("member", ["out", "out/run1"])
 def test_a_zarr_group_of_the_user_is_kept_if_its_member_is_named_out(member, zarr_format):
-    zarr.open_group("mine.zarr", mode="w", zarr_format=zarr_format).create_array(member, data=X)
+    zarr.create_array("mine.zarr", name=member, data=X, zarr_format=zarr_format)
     for options in (cqsa.Options(), OVERWRITE, cqsa.Options(overwrite=True, durable=True)):
         with pytest.raises(ArgumentError, match=r"already exists .* is not an output, so it is not replaced"):
             cqsa.attention(X, X, X, out="mine.zarr", options=options)

@@ -180,8 +180,15 @@ LABELS = {
 }
 
 
+def kind_of_zarr_text():
+    """Return the kind of type in which xarray loads any text from Zarr. Its oldest supported version takes objects."""
+    zarr.create_array("text.zarr", name="label", shape=(1,), dtype=str, dimension_names=["time"])[:] = ["a"]
+    return load("text.zarr", consolidated=False).label.dtype.kind
+
+
 @pytest.mark.parametrize("kind", LABELS)
 def test_types_of_labels(kind, caplog):
+    text_kinds = "TU" + (kind_of_zarr_text() if kind == "strings of NumPy" else "")
     data = series(3).assign_coords(label=("time", LABELS[kind]))
     for out in OUTS:
         smooth(data, out)
@@ -189,7 +196,7 @@ def test_types_of_labels(kind, caplog):
         for path in (out, f"again-{out}"):
             labels = load(path).label.values
             np.testing.assert_array_equal(labels, np.asarray(LABELS[kind]))
-            assert labels.dtype.kind == np.asarray(LABELS[kind]).dtype.kind or labels.dtype.kind in "TU"
+            assert labels.dtype.kind == np.asarray(LABELS[kind]).dtype.kind or labels.dtype.kind in text_kinds
     assert not caplog.text
 
 
