@@ -22,7 +22,6 @@ from ..scoring.masking.sorted_keys import has_differences
 from ..scoring.masking.tables import SLICE_PIECES
 from ..scoring.masking.visible import resolved
 from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
-from ..storage.converted import DecodedSource
 from ..storage.metadata.conventions import library_of
 from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
@@ -268,8 +267,7 @@ def usable_pairs(source: TokenSource, given: Any, argument: str, inputs: Inputs)
         compute = np.dtype(compute_dtype(inputs.q.dtype))
         usable = dtype.kind not in "iu" and dtype.isnative and np.can_cast(dtype, compute, "safe")
         return source if usable else converted(source, compute, argument)
-    holds_integers = isinstance(source, DecodedSource) and source.encoding.holds_integers
-    if dtype.kind not in "biu" and not holds_integers:
+    if dtype.kind not in "biu" and not source.holds_integers:
         remedy = float_mask_advice(source)
         raise ArgumentError(argument, f"{dtype} elements", "booleans that are True where a key is seen", remedy)
     return converted(source, np.dtype(bool), argument)

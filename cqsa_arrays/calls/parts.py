@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from ..planner.groups import WHOLE
 from ..planner.reduction import Input
+from ..scoring.masking.condition import Condition, GivenArray
+from ..scoring.recipes import recipe_of
 from ..storage import DiskArray, MatchedArray, dataset
 from ..storage.grids.patches import Patches
 from ..storage.opening.adapters import EarlierInput, is_dataset, is_plain, virtual_array
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
+from ..storage.stored_array import JOINED
 from ..system.errors import CqsaError
 from .earlier_inputs import file_as_begun, frame_as_begun, quirks_of_call, zarr_as_begun
+from .masks import with_arrays
 from .request import Request
 
 
@@ -30,6 +35,11 @@ def with_parts_opened(request: Request) -> Request:
 
     If it continues the job of an earlier release, all its files are read as that release read them.
     """
+    return _with_pairs_opened(_with_inputs_opened(request))
+
+
+def _with_inputs_opened(request: Request) -> Request:
+    """Do that for the inputs that the reduction lists."""
     given = request.arrays
     if all(map(_cannot_have_parts, given.values())):
         return request
@@ -62,6 +72,33 @@ def with_parts_opened(request: Request) -> Request:
             if parts is not array.array:
                 arrays[name] = array.with_array(parts)
     return request.with_arrays(arrays) if arrays else request
+
+
+def _with_pairs_opened(request: Request) -> Request:
+    """Open the patterns of the bias and the mask. A mask with a recipe keeps its names, because it is made again."""
+    if request.k is None:  # the bias of a layer belongs to no keys
+        return request
+    if _is_joined(request.bias):
+        request = replace(request, bias=_opened(request.bias, "bias", None, request))
+    mask = request.mask
+    arrays = [mask]
+    if isinstance(mask, Condition):
+        arrays = [part.array for part in mask.arrays if isinstance(part, GivenArray)]
+    if not any(map(_is_joined, arrays)) or recipe_of(mask):
+        return request
+
+    def opened(array: Any) -> Any:
+        return _opened(array, "mask", None, request) if _is_joined(array) else array
+
+    return replace(request, mask=with_arrays(mask, opened))
+
+
+def _is_joined(array: Any) -> bool:
+    """Whether ``array`` is a pattern, or the open parts of a pattern or a list."""
+    if isinstance(array, (str, os.PathLike)):
+        reference = os.fspath(array)
+        return isinstance(reference, str) and is_pattern(split_reference(reference)[0])
+    return isinstance(array, DiskArray) and array.stored.kind == JOINED
 
 
 def pairs_as_begun(array: Any, argument: str, request: Request) -> Any:

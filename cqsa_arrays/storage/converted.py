@@ -149,6 +149,7 @@ class DecodedSource(ConvertedSource):
         self._label = label
         self.has_cache = original.has_cache
         self.column_unit = original.column_unit
+        self.holds_integers = encoding.holds_integers
         self.has_fill_values |= bool(encoding.fills)
         self.description = ", ".join(filter(None, (self._how_read, str(encoding))))
         # Blocks are decoded in boxes that the processor's cache holds, whatever the size of the chunks.

@@ -137,6 +137,7 @@ class TokenSource(Source):
     positions: Mapping[str, np.ndarray] = {}  # the indices of each axis, by its letter, that labels have reordered
     # ``read_columns`` is cheapest between multiples of this. None if it can only read whole vectors.
     column_unit: int | None = None
+    holds_integers = False  # whether it has decoded integers, for which ``dtype`` may be a float type with room for NaN
 
     @lazy_attribute
     def token_major(self) -> bool:

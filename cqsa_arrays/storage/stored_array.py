@@ -135,6 +135,11 @@ class StoredArray:
     def has_parts(self) -> bool:
         return self.kind in (JOINED, VIRTUAL)
 
+    @property
+    def is_joined_along_keys(self) -> bool:
+        """Whether it is a mask or bias with one axis, in the parts of a pattern or a list."""
+        return self.kind == JOINED and self.layout.name == "d"
+
     def reversed(self) -> StoredArray:
         """Return the array with its axes reversed. The letters of the layout stay in place."""
         chunks = self.chunks and self.chunks[::-1]

@@ -223,9 +223,9 @@ def as_mask(given: Any) -> Mask:
 
 
 def _is_array(given: Any) -> bool:
-    """Whether ``given`` is an array, or names a file or a dataset."""
+    """Whether ``given`` is an array, or names a file, a dataset or a pattern of files."""
     if isinstance(given, str):
-        return ":" in given or os.path.exists(given)
+        return ":" in given or os.path.exists(given) or any(wildcard in given for wildcard in "*?[")
     if isinstance(given, (list, tuple)):
         return True
     protocols = ("shape", "__dlpack__", "__array_interface__", "__cuda_array_interface__", "__fspath__")

@@ -34,8 +34,7 @@ class JoinedBoxes(JoinedInput[BoxSource], BoxSource):
     def read(self, box: Box) -> np.ndarray:
         pieces = []  # joined afterwards, so that no second box is held while a chunk is decoded
         for piece in self._pieces(box[self._axis]):
-            with self._open_parts.using(piece.part) as part:
-                source = part.mapped if self._is_mapped else part.source
+            with self._using(piece.part) as source:
                 pieces.append(source.read(self._with_range(box, piece.in_part)))
         if len(pieces) == 1:
             return pieces[0].astype(self.box_dtype, copy=False)

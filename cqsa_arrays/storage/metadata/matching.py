@@ -299,7 +299,7 @@ def _axes_of_parts(array: DiskArray, argument: str, layout: str | Layout | None)
 
     def joined_labels(final_letters: str) -> list[Any]:
         joined = array.in_layout(Layout(final_letters))
-        if argument not in PAIR_INPUTS:  # these refuse patterns, with a better message
+        if argument not in PAIR_INPUTS or joined.ndim == 1:  # the others refuse patterns, with a better message
             joined.check_axes(argument)  # a part that is at odds with the others explains any further difference
         return joined.labels()
 

@@ -117,7 +117,7 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
             if not isinstance(layout, str):  # only the user's own layout settles the order of MATLAB's axes
                 refuse_reversed_array(array.stored, argument)
             array = array.in_layout(parse_layout(layout, array.ndim, argument))
-        if argument in PAIR_INPUTS:
+        if argument in PAIR_INPUTS and array.layout.name not in ("n", "d"):  # it has more than queries or keys
             refuse_parts(array.stored, argument)
         array.check_axes(argument)
         return array.source()

@@ -154,7 +154,8 @@ class PartFiles:
             whole = combined(nested.contents(full=full, check=check), nested.arrangement())
             whole_hash = whole.full and _short(whole.full)
             return PartContent(whole.size, _short(whole.sample), whole_hash, whole.spread and _short(whole.spread))
-        if part.offset is not None and part.compressed_member is None:
+        is_contiguous = part.offset is not None and part.compressed_member is None
+        if is_contiguous and not self.array.is_joined_along_keys:  # the sample of a key vector is all of it
             sample, spread = _sampled_bytes(part)
         else:
             with closing(self._open_source(part)) as source:

@@ -243,6 +243,12 @@ class JoinedInput(PartsInput, Generic[S]):
             in_part = Range(common.start + shift, common.stop + shift)
             yield PartPiece(span.part, in_part, common.within(joined))
 
+    @contextmanager
+    def _using(self, number: int) -> Iterator[S]:
+        """Yield the source that reads a part, which stays open meanwhile."""
+        with self._open_parts.using(number) as part:
+            yield part.mapped if self._is_mapped else part.source
+
     def _open_part(self, part: StoredArray) -> S:
         source = self._open_plain(part)
         stored = source.innermost
@@ -309,8 +315,7 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self.files.array.label)
         for piece in self._pieces(tokens):
-            with self._open_parts.using(piece.part) as part:
-                source = part.mapped if self._is_mapped else part.source
+            with self._using(piece.part) as source:
                 source.read(batch, heads, piece.in_part, out[:, :, piece.in_request])
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:

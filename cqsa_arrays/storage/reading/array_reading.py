@@ -19,6 +19,7 @@ from ..parts.files import PartFiles
 from ..parts.joining import placements_of
 from ..parts.placement import Indices, PlacementIndex, as_key
 from ..parts.sources import JoinedSource, PlacedSource
+from ..parts.vectors import JoinedVector
 from ..source import TokenSource
 from ..stored_array import HDF5_KINDS, StoredArray
 from ..zarr import store as zarr_store
@@ -37,6 +38,8 @@ def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
     if stored.has_parts:
         open_part = partial(open_source, locking=locking)
         files = PartFiles(stored, locking, open_part)
+        if stored.is_joined_along_keys:
+            return JoinedVector(files, open_part)
         if files.spans is not None:
             return JoinedSource(files, open_part)
         return PlacedSource(files, Gatherer(stored, files.unchanged_part, locking).read)
