@@ -34,14 +34,13 @@ for first, last in [("2024-01-30", "2024-02-02"), ("2024-03-18", "2024-03-20"), 
     measured.loc[first:last] = np.nan
 
 # %%
-# Write one file for each month. Each is packed with its own offset.
+# Write one file for each month. Each is packed with its own offset, and counts its hours from its own first day.
 
 temporary = TemporaryDirectory()
 folder = Path(temporary.name)
 for month, part in measured.groupby("time.month"):
     packing = {"dtype": "int16", "scale_factor": 0.01, "add_offset": float(part.mean()), "_FillValue": -32768}
-    encoding = {"temperature": packing, "time": {"units": "hours since 2024-01-01"}}
-    part.to_netcdf(folder / f"month-{month}.nc", encoding=encoding)
+    part.to_netcdf(folder / f"month-{month}.nc", encoding={"temperature": packing})
 
 # %%
 # A pattern joins the files in time. Each is unpacked as it is read, and its missing values become NaN. A single NaN

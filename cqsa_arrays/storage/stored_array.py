@@ -17,6 +17,7 @@ from ..system.pickles import Class, defaults_for_new_fields, without_stored_byte
 from .layout import Layout, Shape4
 from .metadata.conventions import refuse_reversed
 from .metadata.encoding import Encoding, UnappliedType
+from .metadata.times import TimeUnit
 from .parts.placement import Virtual
 from .rows import Rows
 from .source import TokenSource
@@ -130,6 +131,8 @@ class StoredArray:
     """What xarray would make of its integers. Only the checks of a new call use it."""
     call_hash: str = field(default="", compare=False)
     """If a call has returned it, the hash of that call's record. A new file may get the inode of a removed one."""
+    time_unit: TimeUnit | None = field(default=None, compare=False)
+    """What its ``units`` and its calendar mean, if it has times. That of joined parts is set if they were shifted."""
 
     @property
     def has_parts(self) -> bool:
@@ -375,6 +378,8 @@ class StoredArray:
             facts["undecoded"] = True
         if self.encoding is not None and self.encoding.fingerprint:
             facts["encoding"] = self.encoding.fingerprint
+        if self.encoding is not None and self.encoding.time_shift:
+            facts["encoding"] = f"{self.encoding.fingerprint} shifted by {self.encoding.time_shift}"
         if not self.on_disk:
             return {"opened_as": self.path, **facts}
         return {"path": self.path, "size": self.file_size, "mtime_ns": self.file_mtime_ns, **facts}

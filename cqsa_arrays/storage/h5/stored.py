@@ -30,6 +30,7 @@ from ..metadata.encoding import encoding_of, unapplied_type
 from ..metadata.netcdf import netcdf_shape, scales_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
+from ..metadata.times import time_unit
 from ..opening.advice import dtype_advice
 from ..stored_array import StoredArray
 from .file_path import DEFAULT_DRIVERS, path_of, status_at
@@ -84,6 +85,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         dimension_names = dimensions(dataset)
         layout_attribute = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else None
         units = stated_unit(dataset.attrs)
+        times = time_unit(dataset.attrs) if units else None
         unapplied = unapplied_type(dataset, dtype, encoding)
     if shape is None:  # HDF5's null dataspace
         sentence = f"{dataset.name} has no elements"
@@ -122,6 +124,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         encoding=encoding,
         ignored_encoding=ignored_encoding,
         units=units,
+        time_unit=times,
         reversed_by=reversed_by,
         written_shape=None if shape == dataset.shape else dataset.shape,
         unapplied_type=unapplied,

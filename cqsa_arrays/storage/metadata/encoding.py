@@ -14,6 +14,7 @@ import numpy as np
 
 from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
+from ...system.pickles import defaults_for_new_fields
 from .conventions import (
     CF_SCALING,
     FILLS,
@@ -39,6 +40,7 @@ MISSING_TIME = "xarray's missing time"
 STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
 _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
+_INT64 = np.dtype("int64")
 _SCAN_ELEMENTS = 1 << 16
 
 UnappliedType = Literal["booleans", "logical", "signed"]
@@ -76,6 +78,7 @@ class Limits(NamedTuple):
     high: float
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Encoding:
     """The way from elements of ``stored_dtype`` to values of ``dtype``.
@@ -95,6 +98,8 @@ class Encoding:
     has_wider_factors: bool = False
     fingerprint: str = ""
     """What the hash of an input covers besides its elements. Empty for encodings that version 0.5.0 hashed without."""
+    time_shift: float = 0
+    """Steps that are added last, so that the times of a part count from another origin. An int if they are whole."""
 
     @classmethod
     def of_default_fill(cls, dtype: np.dtype, fill: float) -> Encoding:
@@ -108,26 +113,36 @@ class Encoding:
     @property
     def holds_integers(self) -> bool:
         """Whether its values are integers, even if ``dtype`` is a float type that has room for NaN."""
-        return self.number_dtype.kind in "iu" and not self.is_packed
+        return self.number_dtype.kind in "iu" and not self.is_packed and isinstance(self.time_shift, int)
 
     @property
     def only_marks(self) -> bool:
         """Whether elements other than the fill values are the values, with no need for a check."""
-        return self.dtype == self.stored_dtype and not (self.is_packed or self.limits)
+        return self.dtype == self.stored_dtype and not (self.is_packed or self.limits or self.time_shift)
 
     @property
     def decodes_in_place(self) -> bool:
         """Whether the stored elements can be read into a block of ``dtype``, and decoded there."""
         is_exact = self.number_dtype == self.stored_dtype and np.can_cast(self.stored_dtype, self.dtype, "safe")
-        return is_exact and not self.has_wider_factors
+        return is_exact and not (self.has_wider_factors or self.time_shift)
 
     def as_integers(self) -> Encoding:
         """Return it with values of an integer type, if it ``holds_integers``."""
-        return replace(self, dtype=self.number_dtype) if self.holds_integers else self
+        if not self.holds_integers:
+            return self
+        return replace(self, dtype=_INT64 if self.time_shift else self.number_dtype)
 
     def as_floats(self) -> Encoding:
         """Return it with values of a type that has NaN."""
         return replace(self, dtype=_float_dtype(self.dtype)) if self.dtype.kind in "iu" else self
+
+    def with_time_shift(self, steps: float) -> Encoding:
+        """Return it with this ``time_shift``, and with values of 64 bits if they are shifted."""
+        shifted = replace(self, time_shift=steps)
+        if not steps:
+            return shifted
+        stays_integer = shifted.holds_integers and self.dtype.kind in "iu"
+        return replace(shifted, dtype=_INT64 if stays_integer else _FLOAT64)
 
     def with_quirks(self, quirks: Quirks) -> Encoding:
         """Return it as an earlier release with these ``quirks`` applied it."""
@@ -147,6 +162,8 @@ class Encoding:
             steps.append(f"{self.number_dtype.name} read as {self.dtype.name}")
         if self.fills:
             steps.append(f"{' and '.join(map(str, self.fills))} read as NaN")
+        if self.time_shift:
+            steps.append(f"shifted by {self.time_shift} to the origin of the first part")
         steps += [f"checked against {limits.attribute}" for limits in self.limits]
         return ", ".join(steps)
 
@@ -194,6 +211,10 @@ class Encoding:
             for operation, factor in ((np.multiply, self.scale), (np.add, self.offset)):
                 if factor is not None:
                     operation(values, factor, out=values, dtype=_FLOAT64 if self.has_wider_factors else self.dtype)
+        if self.time_shift and self.holds_integers:  # add them before float64 rounds either
+            np.add(numbers, self.time_shift, out=values, dtype=_INT64, casting="unsafe")
+        elif self.time_shift:
+            values += self.time_shift
         if missing is not None:
             np.copyto(values, values.dtype.type(np.nan), where=missing)
 

@@ -16,8 +16,9 @@ from ..integrity.file_state import Change, FileState, state_at, warn_of_doubt, w
 from ..opening.inspection import Locking, inspect_array
 from ..rawfile import RawFile
 from ..source import Source
-from ..stored_array import VIRTUAL, StoredArray
+from ..stored_array import JOINED, VIRTUAL, StoredArray
 from .joining import Span, token_spans
+from .origins import counted_from
 
 # A record has a hash for each part, so only its first 64 bits are kept.
 HASH_DIGITS = 16
@@ -136,6 +137,8 @@ class PartFiles:
             if before.written_shape is None:  # a source of a virtual dataset is read without further records
                 now = now.as_written()
             now = now.with_quirks(before.quirks)
+            if self.array.kind == JOINED:
+                now = counted_from(now, self.array.time_unit)
             is_same_form = (now.shape, now.dtype, now.offset) == (before.shape, before.dtype, before.offset)
             as_read = now if self.spans is None else self.array.oriented(now)
             if is_same_form and self._content(as_read, expected.full is not None, interrupted) == expected:

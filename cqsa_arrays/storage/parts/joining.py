@@ -16,7 +16,10 @@ from ..dtypes import common_dtype
 from ..layout import LAYOUTS, transposing_advice
 from ..metadata.encoding import Encoding
 from ..metadata.quantities import check_units
+from ..metadata.times import GREGORIAN
+from ..metadata.unit_names import CALENDAR
 from ..stored_array import JOINED, StoredArray
+from .origins import counted_from, shared_time_unit
 from .placement import Placement, Runs, whole
 
 
@@ -43,12 +46,16 @@ def joined(
     model = _usual_part(filled)
     for part in filled:
         _check_alike(part, model, argument)
+    time_unit = shared_time_unit(filled)
+    units = common_units(filled, argument) if time_unit is None else filled[0].units
+    parts = [counted_from(part, time_unit) for part in parts]
+    filled = [part for part in parts if 0 not in part.shape]
     array = StoredArray(
         path=folder, name=model.name, shape=model.shape, layout=model.layout, dtype=_joined_dtype(filled), kind=JOINED,
         chunks=None, filters=(), offset=None, not_mapped="in parts", file_size=sum(part.file_size for part in parts),
         file_mtime_ns=0, opaque=any(part.opaque for part in filled), unreadable=unreadable_part(filled),
-        dimensions=filled[0].dimensions, units=common_units(filled, argument), parts=tuple(parts), pattern=pattern,
-        is_grid=is_grid,
+        dimensions=filled[0].dimensions, units=units, parts=tuple(parts), pattern=pattern, is_grid=is_grid,
+        time_unit=time_unit,
     ).in_layout(model.layout)  # fmt: skip
     array = replace(array, reversed_by=next((part.reversed_by for part in filled if part.reversed_by), ""))
     varying_axes = {axis for part in filled for axis, length in enumerate(part.shape) if length != model.shape[axis]}
@@ -109,10 +116,32 @@ def common_units(parts: Sequence[StoredArray], argument: str) -> str | None:
         return None
     first_by_units = {part.units: part for part in reversed(parts)}
     usual, *others = (units for units, _ in counts.most_common())
-    for units in others:
-        subject = f"{argument}, part {first_by_units[units].place}"
-        check_units(units, usual, subject, first_by_units[usual].place, "Convert that part, or leave it out.")
+    model = first_by_units[usual]
+    # Parts with another step or calendar go first: other origins alone would not have been refused.
+    for part in sorted((first_by_units[units] for units in others), key=lambda part: _has_scale_of(part, model)):
+        check_units(part.units, usual, f"{argument}, part {part.place}", model.place, _conversion_advice(part, model))
     return usual
+
+
+def _has_scale_of(part: StoredArray, model: StoredArray) -> bool:
+    return part.time_unit is not None and model.time_unit is not None and part.time_unit.has_scale_of(model.time_unit)
+
+
+def _conversion_advice(part: StoredArray, model: StoredArray) -> str:
+    """Return how to give ``part`` the units of ``model``."""
+    unit = part.time_unit
+    wanted = model.time_unit
+    if unit is None or wanted is None or not (unit.origin and wanted.origin):
+        return "Convert that part, or leave it out."
+    text, _, _ = str(model.units).partition(CALENDAR)
+    encoding = {part.short_name: {"units": text, "dtype": "float64"}}
+    if unit.calendar == wanted.calendar:
+        return f"Open that part with xarray, and save it again with encoding={encoding}."
+    calendar = "standard" if wanted.calendar == GREGORIAN else wanted.calendar
+    return (
+        f"Open that part with xarray, apply convert_calendar({calendar!r}, align_on='date'), and save it again with"
+        f" encoding={encoding}."
+    )
 
 
 def check_fit(array: StoredArray, argument: str) -> None:

@@ -33,6 +33,7 @@ from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_err
 from ..metadata.conventions import describe_encoding, refuse_nullable_column
 from ..metadata.encoding import Encoding, encoding_of, unapplied_type
 from ..metadata.quantities import stated_unit
+from ..metadata.times import time_unit
 from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..opening.signatures import first_bytes
 from ..source import Source, TokenSource
@@ -261,6 +262,7 @@ def stored(
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
         units=stated_unit(array.attrs), unapplied_type=unapplied_type(array, dtype, encoding),
+        time_unit=time_unit(array.attrs),
     )  # fmt: skip
 
 
