@@ -133,6 +133,8 @@ class StoredArray:
     """If a call has returned it, the hash of that call's record. A new file may get the inode of a removed one."""
     time_unit: TimeUnit | None = field(default=None, compare=False)
     """What its ``units`` and its calendar mean, if it has times. That of joined parts is set if they were shifted."""
+    holds_flags: bool = False
+    """Whether its integers are stored as an enum of false and true, or as a bit field. Only a mask may have them."""
 
     @property
     def has_parts(self) -> bool:

@@ -19,8 +19,10 @@ from ..boxes.opening import open_boxes
 from ..boxes.source import BoxSource
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
+from ..flags import flags_error, refuse_flags
 from ..inputs import MASKS, PAIRS
 from ..layout import Layout
+from ..opening.adapters import is_dataset
 from ..parts.placement import Indices
 from ..reading.selection import select
 from ..source import SourceMaker
@@ -150,6 +152,8 @@ class Patches(SourceMaker):
         if is_mask or argument in PAIRS:
             _require_one_element(geometry, argument)
             own_layout = ROWS if layout == Layout("n") else KEYS
+        if not is_mask and argument != ARRAY:
+            _refuse_flags(self.array, argument)
         cells = self.open_cells()
         array_key = cells.content_key or (self.array.stored if isinstance(self.array, DiskArray) else id(self.array))
         source = PatchSource(cells, geometry, own_layout, array_key=array_key, is_mask=is_mask)
@@ -162,6 +166,17 @@ class Patches(SourceMaker):
         if geometry.is_presence or (argument == "q" and source.fills_cells):
             source.reserve_missing_cells()
         return source
+
+
+def _refuse_flags(array: Any, argument: str) -> None:
+    """Raise ArgumentError if ``array`` has flags that are stored as an enum or a bit field."""
+    if isinstance(array, DiskArray):
+        refuse_flags(array.stored, argument)
+    elif is_dataset(array) and array:  # a closed one is refused when it is read
+        from ..h5.stored import dtype_of_flags, location_of
+
+        if dtype_of_flags(array) is not None:
+            raise flags_error(location_of(array), argument)
 
 
 def _require_one_element(geometry: PatchGeometry, argument: str) -> None:

@@ -165,7 +165,7 @@ def read_slab(
     if lengths != out.shape:
         if not is_variable(dataset):
             raise OSError(f"the dataset ends at {reader.shape}")
-        out[...] = np.array(unwritten_element(dataset), dataset.dtype).view(dtype)
+        out[...] = _unwritten_bits(dataset, dtype)
     if 0 in lengths:
         return
     if reader.chunks and set(step) == {1}:
@@ -176,6 +176,14 @@ def read_slab(
             reader.read_strips(box, out)
             return
     reader.read(start, lengths, step, out)
+
+
+def _unwritten_bits(dataset: h5py.Dataset, dtype: np.dtype) -> np.ndarray:
+    """Return the element beyond the end of a short netCDF variable, whose bits are ``dtype``."""
+    if dataset.dtype == np.bool_ and dtype != np.bool_:
+        # h5py shows any fill value of an enum of FALSE and TRUE as a valid flag. A mask refuses this one.
+        return np.array(np.iinfo(dtype).max, dtype)
+    return np.array(unwritten_element(dataset), dataset.dtype).view(dtype)
 
 
 def read_bytes(dataset: h5py.Dataset, key: tuple[int | slice, ...]) -> np.ndarray:

@@ -35,6 +35,7 @@ from ..opening.advice import dtype_advice
 from ..stored_array import StoredArray
 from .file_path import DEFAULT_DRIVERS, path_of, status_at
 from .filters import missing_filters
+from .flags import flag_dtype, members_of
 from .links import decoded, storage_errors
 
 _CLASSES = {
@@ -51,6 +52,7 @@ _CLASSES = {
 _NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
 _NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
 _PYTABLES_ARRAYS = ("ARRAY", "CARRAY", "EARRAY")  # values of the attribute CLASS
+_SHOWN_MEMBERS = 4  # of an enum, in a message
 
 _BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
 """Position of the sign, position and size of the exponent, position and size of the mantissa, as HDF5 reports them."""
@@ -60,7 +62,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
     """Return the properties of ``dataset``.
 
     ``layout`` defaults to the dataset's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
-    for elements that are not ordinary floats or integers, and for attributes of other programs whose
+    for elements that are not ordinary floats, integers or flags, and for attributes of other programs whose
     meaning is in doubt. Raises StorageError for external storage and truncated files. ``undecoded`` takes the values as
     they are stored, whatever attributes say. The sources of a virtual dataset are left to ``with_sources``.
     """
@@ -73,7 +75,8 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
             refuse_matlab_object(dataset.attrs, location, argument)
         ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
         refuse_empty_matlab_array(dataset, location, argument)
-        dtype = stored_dtype(dataset, argument)
+        flags = dtype_of_flags(dataset)
+        dtype = stored_dtype(dataset, argument) if flags is None else flags
         properties = dataset.id.get_create_plist()  # only now that strings are refused: see ``dataset_storage``
         encoding = None if ignored_encoding else encoding_of(dataset, dtype, argument, location, is_hdf5_input=True)
         reversed_by = reversing_program(dataset) if layout is None else ""
@@ -128,6 +131,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         reversed_by=reversed_by,
         written_shape=None if shape == dataset.shape else dataset.shape,
         unapplied_type=unapplied,
+        holds_flags=flags is not None,
     )
 
 
@@ -188,8 +192,7 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     """
     stored = dataset.id.get_type()
     # Masks and values may be booleans. For q and k, they are refused below.
-    holds_booleans = stored == h5t.py_create(np.dtype(bool)) or holds_pytables_booleans(dataset)
-    if holds_booleans and argument not in NEVER_BOOLEAN:
+    if _holds_booleans(dataset) and argument not in NEVER_BOOLEAN:
         return np.dtype(bool)
     kind = stored.get_class()
     size = stored.get_size()
@@ -210,11 +213,25 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
             return BFLOAT16
     elif kind != h5t.FLOAT:
         remedy = _conversion_advice(dataset, kind, argument)
-        raise ArgumentError(argument, f"{_CLASSES.get(kind, 'other values')} in {dataset.name}", NAMES, remedy)
+        expected = "booleans, or the integers 0 and 1" if argument == "mask" else NAMES
+        raise ArgumentError(argument, f"{_CLASSES.get(kind, 'other values')} in {dataset.name}", expected, remedy)
     # Only floats of an unusual format remain, and bfloat16 in the other byte order.
     order = "big-endian" if stored.get_order() == h5t.ORDER_BE else "little-endian"
     found = f"a {order} float of {size} bytes in {dataset.name}"
     raise ArgumentError(argument, found, f"{NAMES} in this machine's byte order", "Convert it once with h5py.")
+
+
+def dtype_of_flags(dataset: h5py.Dataset) -> np.dtype | None:
+    """Return the integer type in which the flags of ``dataset`` are read; None if it holds booleans or no flags."""
+    dtype = flag_dtype(dataset.id.get_type())
+    if dtype is None or _holds_booleans(dataset):
+        return None
+    return dtype
+
+
+def _holds_booleans(dataset: h5py.Dataset) -> bool:
+    """Whether ``dataset`` has the booleans of h5py or PyTables, whose bytes are those of NumPy's."""
+    return dataset.id.get_type() == h5t.py_create(np.dtype(bool)) or holds_pytables_booleans(dataset)
 
 
 def holds_pytables_booleans(dataset: h5py.Dataset) -> bool:
@@ -230,10 +247,26 @@ def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
     opened = f"Open it with h5py as {argument}."
     if kind == h5t.ARRAY:
         return f"{opened} Pass its elements: {argument}[:]."
+    if kind == h5t.ENUM and argument == "mask":
+        return f"{opened} {_enum_mask_advice(dataset.id.get_type(), argument)}"
     if kind not in (h5t.COMPOUND, h5t.STRING, h5t.VLEN, h5t.ENUM, h5t.BITFIELD):
         return "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'."
     advice = f"{opened} {dtype_advice(dataset.dtype, argument)}"
+    if kind == h5t.ENUM and argument == "path":  # cqsa.open cannot know what the array is for
+        return f"{advice} {_enum_mask_advice(dataset.id.get_type(), argument)}"
     return f"{advice} One field is read block by block: {argument}.fields(name)." if dataset.dtype.names else advice
+
+
+def _enum_mask_advice(enum: h5t.TypeEnumID, argument: str) -> str:
+    """Return how to make a mask of an enum that does not say which keys are seen."""
+    members = sorted(members_of(enum).items())
+    listed = [f"{value} for {shown(name)}" for value, name in members[:_SHOWN_MEMBERS]]
+    if len(members) > _SHOWN_MEMBERS:
+        listed.append("...")
+    return (
+        f"As a mask, pass {argument}[...] == value, with the value of the keys that are seen ({', '.join(listed)})."
+        " Only an enum that names 0 false and 1 true is a mask as it is."
+    )
 
 
 def _check_opaque(stored: h5t.TypeOpaqueID, attribute: object, name: str, argument: str) -> None:

@@ -21,6 +21,7 @@ from ...system.wording import type_phrase
 from ..converted import decoded
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
+from ..flags import refuse_flags
 from ..layout import LAYOUTS, LSE_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
 from ..layout_attribute import stated_layout
 from ..libraries.backing import backing_datasets, sliced_by_dask
@@ -112,6 +113,7 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
     check_open(array, argument)
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)
+        refuse_flags(array.stored, argument)
         array.check_has_tokens(argument)
         if layout is not None or array.ndim <= 1:  # the axis of a vector depends on the argument
             if not isinstance(layout, str):  # only the user's own layout settles the order of MATLAB's axes
@@ -374,9 +376,11 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None,
 
     virtual = virtual_array(dataset, argument, layout)
     if virtual is not None:
+        refuse_flags(virtual.stored, argument)
         virtual.check_axes(argument)
         return virtual.source()
     stored = inspect(dataset, argument, layout)
+    refuse_flags(stored, argument)
     DiskArray(stored).check_has_tokens(argument)
     stored = stored.with_quirks(quirks)
     refuse_reversed_array(stored, argument)

@@ -202,11 +202,11 @@ def test_slices_of_pytables_booleans_are_those_of_numpy(stack):
         np.testing.assert_array_equal(read_slice(dataset, key, "out"), flags[key].view("u1"), strict=True)
 
 
-def test_bit_fields_of_other_programs_are_refused():
+def test_bit_fields_of_other_programs_are_no_booleans():
     with h5py.File("flags.h5", "w") as file:
         h5py.h5d.create(file.id, b"flags", h5py.h5t.STD_B8LE, h5py.h5s.create_simple((60,)))
-    with pytest.raises(ArgumentError, match="bit fields"):
-        cqsa.attention(X, X, X, mask="flags.h5:/flags")
+    with pytest.raises(ArgumentError, match="a bit field"):
+        cqsa.attention(X, X, X, bias="flags.h5:/flags")
 
 
 # ---- signs

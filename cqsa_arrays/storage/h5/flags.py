@@ -1,0 +1,47 @@
+"""Recognize the flags that R, Julia and netCDF store as an enum of false and true, or as a bit field.
+
+Such an element may hold other values, such as R's NA. So it is read as an integer, and checked like any in a mask.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from h5py import h5t
+
+from ..dtypes import INTEGERS
+
+_BIT_FIELD_BYTES = (1, 2, 4, 8)
+
+
+def flag_dtype(stored: h5t.TypeID) -> np.dtype | None:
+    """Return the integer type that has the bytes of these flags; None if ``stored`` is no type of flags."""
+    kind = stored.get_class()
+    if kind == h5t.BITFIELD and stored.get_size() in _BIT_FIELD_BYTES:
+        order = ">" if stored.get_order() == h5t.ORDER_BE else "<"
+        return np.dtype(f"{order}u{stored.get_size()}")
+    if kind == h5t.ENUM and _names_false_and_true(stored):
+        return _integer_dtype(stored.get_super())
+    return None
+
+
+def members_of(enum: h5t.TypeEnumID) -> dict[int, str]:
+    """Return the name of each value."""
+    members = {}
+    for index in range(enum.get_nmembers()):
+        members[enum.get_member_value(index)] = enum.get_member_name(index).decode(errors="replace")
+    return members
+
+
+def _names_false_and_true(enum: h5t.TypeEnumID) -> bool:
+    members = members_of(enum)
+    return members.get(0, "").lower() == "false" and members.get(1, "").lower() == "true"
+
+
+def _integer_dtype(base: h5t.TypeID) -> np.dtype | None:
+    """Return NumPy's type for the ``base`` of an enum; None if it has an unusual width."""
+    for name in INTEGERS:
+        native = np.dtype(name)
+        for dtype in (native, native.newbyteorder()):
+            if base == h5t.py_create(dtype):
+                return dtype
+    return None
