@@ -59,7 +59,7 @@ from ..verification.two_outputs import compare_files
 from . import gpu_check
 from .completion import script
 from .conversion import convert as copy_arrays
-from .conversion import source_to_copy
+from .conversion import kept_type_error, source_to_copy
 from .image_conversion import ARRAY_NAME, ImageFiles, check_series_option, convert_image, image_files
 from .kept_settings import warn_of_kept_settings
 from .old_result import job_to_wait_for, wait_or_take_over
@@ -400,6 +400,8 @@ def convert(arguments: Namespace) -> None:
     with ExitStack() as stack:
         for name, array in arrays.items():
             array.check_axes(name)
+            if arguments.dtype != "same" and any(file.holds_flags for file in array.stored.files):
+                raise kept_type_error(name, "flags")
         sources = {name: stack.enter_context(closing(source_to_copy(array))) for name, array in arrays.items()}
         total_bytes = sum(array.nbytes for array in arrays.values())
         bar = stack.enter_context(closing(ProgressBar(total_bytes, total_bytes, what="convert", unit="B")))

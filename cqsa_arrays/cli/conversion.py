@@ -34,7 +34,6 @@ from ..storage import (
     TokenSource,
     check_target,
     common_dtype,
-    element_dtype,
     target_of,
     unconverted,
 )
@@ -166,8 +165,11 @@ def _copy_dtypes(sources: Mapping[str, TokenSource], dtype: np.dtype | Literal["
     """Return the type of each copy. Raises ArgumentError for booleans, unless they keep their type."""
     if isinstance(dtype, str):
         return {name: _block_dtype(source).newbyteorder("=") for name, source in sources.items()}
+    for name, source in sources.items():
+        if source.dtype == np.bool_:
+            raise kept_type_error(name, "booleans")
     # Integers are converted to the floating-point type that attention would use for them.
-    common = common_dtype([element_dtype(source.dtype, "source") for source in sources.values()])
+    common = common_dtype([source.dtype for source in sources.values()])
     if dtype is not None:
         return dict.fromkeys(sources, dtype)
     for name, source in sources.items():
@@ -175,6 +177,13 @@ def _copy_dtypes(sources: Mapping[str, TokenSource], dtype: np.dtype | Literal["
             text = "the %s values of %s are copied as %s. For a grid, --dtype same keeps them as they are"
             logger.info(text, source.dtype.name, name, common.name)
     return {name: SUPPORTED.get(source.dtype.name, common) for name, source in sources.items()}
+
+
+def kept_type_error(name: str, elements: str) -> ArgumentError:
+    """Return the error for an array whose ``elements`` would be no mask as floats."""
+    sentence = f"{name} holds {elements}, which are not converted to floats"
+    remedy = "To copy them as they are, pass --dtype same."
+    return ArgumentError("source", f"{elements} in {name}", "numbers", remedy, sentence=sentence)
 
 
 def _block_dtype(source: TokenSource) -> np.dtype:
