@@ -41,9 +41,7 @@ def test_masked_floats_are_nan(wrap):
 
 @pytest.mark.parametrize("wrap", [np.ma.asarray, lazy])
 def test_other_masked_elements_are_refused(wrap):
-    with pytest.raises(
-        cqsa.ArgumentError, match="mask: it has masked elements, which its type bool cannot mark as NaN"
-    ):
+    with pytest.raises(cqsa.ArgumentError, match="mask: a flag is missing: it has nulls or masked elements"):
         cqsa.attention(Q, K, V, mask=wrap(np.ma.array(IDS < 2, mask=IDS == 1)))
     with pytest.raises(
         cqsa.ArgumentError, match="query_ids: it has masked elements, which its type int64 cannot mark as NaN"

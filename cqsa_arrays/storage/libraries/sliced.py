@@ -152,7 +152,8 @@ class FrameArray:
         missing = block.isna().to_numpy()
         if not missing.any():
             return block.to_numpy(self.dtype)
-        return np.ma.MaskedArray(block.to_numpy(np.float64, na_value=0).astype(self.dtype), missing)
+        values = block.to_numpy(np.float64, na_value=np.nan)  # Arrow's booleans take no 0, and its integers no False
+        return np.ma.MaskedArray(np.where(missing, 0, values).astype(self.dtype), missing)
 
 
 def sliceable(array: Any, argument: str) -> Any:
@@ -184,6 +185,11 @@ def read_values(array: Any, argument: str) -> np.ndarray:
 def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
     """Return ``block`` as a plain array, with NaN for masked floats. Raises ArgumentError for other masked elements."""
     if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
+        if block.dtype == np.bool_:
+            remedy = f"Give it a value: {argument}.fillna(False) in pandas, or np.ma.filled({argument}[...], False)."
+            found = "masked elements of type bool"
+            sentence = "a flag is missing: it has nulls or masked elements"
+            raise ArgumentError(argument, found, "a value for each", remedy, sentence=sentence)
         if block.dtype.name not in SUPPORTED:
             remedy = f"Say what they stand for: np.ma.filled({argument}[...], value), or fillna(value) in pandas."
             found = f"masked elements of type {block.dtype}"
