@@ -25,7 +25,7 @@ from .scoring.masking.segment_ids import RunsOfIds, remember_ids
 from .scoring.ranges import Range
 from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
-from .storage.opening.advice import segment_advice
+from .storage.opening.advice import COLUMN_OF_IDS, segment_advice
 from .storage.opening.integer_blocks import blocks_of, opened_integers
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
@@ -232,7 +232,7 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """
     queries = _ids(query_ids, "query_ids")
     keys = queries if key_ids is None else _ids(key_ids, "key_ids")
-    _batch_size(query_ids=queries.shape[0], key_ids=keys.shape[0])  # refuses different ones
+    _check_entries(queries, keys)
     intervals, is_exact = segments_of_entries(queries, keys)
     if is_exact:
         if not has_one_layer(intervals):  # beside a window in a grid, kernels compare the ids instead
@@ -451,6 +451,17 @@ def _ids(ids: Any, argument: str) -> RunsOfIds:
             shape = (1, *shape)
             blocks = (((Range(0, 1), *box), block[None]) for box, block in blocks)
         return RunsOfIds.of_blocks(shape, blocks)
+
+
+def _check_entries(queries: RunsOfIds, keys: RunsOfIds) -> None:
+    """Raise ArgumentError if the ids of queries and keys have different numbers of batch entries."""
+    try:
+        _batch_size(query_ids=queries.shape[0], key_ids=keys.shape[0])
+    except ArgumentError as error:
+        if queries.shape[1] == keys.shape[1] == 1:
+            shapes = f"Their shapes are {queries.shape} and {keys.shape}, and the first axis is the batch."
+            raise error.with_remedy(f"{shapes} {COLUMN_OF_IDS}") from None
+        raise
 
 
 def _batch_size(**sizes: int) -> int:

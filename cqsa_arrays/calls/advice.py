@@ -14,12 +14,16 @@ import numpy as np
 from ..engine import Inputs
 from ..scoring.expressions.tree import Table
 from ..scoring.masking.base import Mask
+from ..scoring.ranges import Range
 from ..scoring.recipes import has_labels
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import Distance
 from ..storage import MatchedArray, TokenSource
 from ..storage.libraries.sliced import is_frame
+from ..storage.opening.advice import COLUMN_OF_IDS
+from ..storage.pair_arrays import MIN_READ_KEYS, PairArray
 from ..system.errors import ArgumentError
+from ..system.units import counted
 from ..system.wording import type_phrase
 from .request import Request
 
@@ -133,10 +137,27 @@ def indexable(name: str, given: Any) -> str:
 
 def broadcast_advice(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> str:
     """Return what to pass for a ``given`` mask or bias whose shape does not broadcast to the pairs."""
+    if argument == "mask" and _is_vector_of_flags(source):
+        keys = counted(inputs.lengths["key"], "key")
+        return f"It has {source.shape[3]} flags, but k has {keys}. Pass one flag for each key."
     advice = _rearranging_advice(source, indexable(argument, given), argument, inputs)
     if advice and _is_in_file(source):
         return f"{advice} Read it into a NumPy array first."
     return advice or _BROADCASTS
+
+
+def _is_vector_of_flags(source: TokenSource) -> bool:
+    """Whether ``source`` is a vector of booleans, or of integers that look like flags and not like indices of keys."""
+    length = source.shape[3]
+    if source.shape[:3] != (1, 1, 1) or source.dtype.kind not in "biu":
+        return False
+    if source.dtype == np.bool_:
+        return True
+    if length <= 2:  # [0, 1] may be indices, but these do not repeat
+        return False
+    first_keys = np.arange(min(length, MIN_READ_KEYS))
+    sample = PairArray(source).read(0, Range(0, 1), np.array([0]), first_keys)
+    return bool(np.isin(sample, (0, 1)).all())
 
 
 def _rearranging_advice(source: TokenSource, array: str, argument: str, inputs: Inputs) -> str:
@@ -157,6 +178,16 @@ def _rearranging_advice(source: TokenSource, array: str, argument: str, inputs: 
     if argument == "mask" and rows == keys and columns in vector_lengths:
         return f"A mask hides whole keys, not single coordinates: pass {array}.all(axis=-1)."
     return ""
+
+
+def refuse_column_of_ids(mask: Mask, queries: int, keys: int) -> None:
+    """Raise ArgumentError if ``mask``, which does not fit its call, has the sizes that ids of shape (N, 1) give."""
+    entries, _, query_counts, key_counts = mask.sizes
+    for counts, tokens in ((query_counts, queries), (key_counts, keys)):
+        if tokens > 1 and counts == Range(1, 2) and entries == Range(tokens, tokens + 1):
+            found = f"ids of shape ({tokens}, 1)"
+            sentence = f"its ids have the shape ({tokens}, 1), which means {tokens} batch entries of one token each"
+            raise ArgumentError("mask", found, f"the shape ({tokens},)", COLUMN_OF_IDS, sentence=sentence)
 
 
 def float_mask_advice(source: TokenSource) -> str:

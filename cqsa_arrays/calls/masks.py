@@ -26,7 +26,14 @@ from ..storage.metadata.conventions import library_of
 from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
-from .advice import broadcast_advice, float_mask_advice, refuse_causal_bias, refuse_other_bias, refuse_other_mask
+from .advice import (
+    broadcast_advice,
+    float_mask_advice,
+    refuse_causal_bias,
+    refuse_column_of_ids,
+    refuse_other_bias,
+    refuse_other_mask,
+)
 from .arguments import checked_flag, compute_dtype
 from .grids import check_plain_pairs
 from .request import Request
@@ -164,6 +171,7 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
     for part, query, key in parts:
         for axis, allowed, index in zip(AXES, part.sizes, ("batch", "head", query, key), strict=True):
             if index in lengths and not allowed.start <= lengths[index] < allowed.stop:
+                refuse_column_of_ids(part, lengths["query"], lengths["key"])
                 found = f"a mask for {numbers(allowed)} {axis}"
                 expected = f"one for {lengths[index]}"
                 sentence = f"it was made for {numbers(allowed)} {axis}, but the inputs have {lengths[index]}"

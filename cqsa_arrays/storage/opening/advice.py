@@ -17,6 +17,7 @@ from ..metadata.conventions import library_of
 
 TIMES = "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's')."
 DURATIONS = "Choose a unit: durations / np.timedelta64(1, 's')."
+COLUMN_OF_IDS = "For one id for each token, pass np.ravel(ids), or np.ravel(cqsa.open(name)) if they are in a file."
 _SEGMENT_IDS = ("query_ids", "key_ids")
 
 
