@@ -43,6 +43,7 @@ class Source(ABC):
     touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
     has_cache = False  # whether it keeps open parts or decoded chunks, which inputs of the same elements should share
     has_fill_values = False  # whether some stored numbers would be read as NaN
+    nan_fill = ""  # the attribute that declares NaN itself as a fill value; only an ``innermost`` source has it
     chunk_cache: ChunkCache | None = None  # its decoded chunks, if they are much longer than a block
     whole_cell: Shape4 | None = None  # a chunk, if the ``cell`` of its tokens is only a part of it
     is_writable = False  # whether the caller has its file open for writing

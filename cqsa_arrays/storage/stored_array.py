@@ -135,6 +135,8 @@ class StoredArray:
     """What its ``units`` and its calendar mean, if it has times. That of joined parts is set if they were shifted."""
     holds_flags: bool = False
     """Whether its integers are stored as an enum of false and true, or as a bit field. Only a mask may have them."""
+    nan_fill: str = field(default="", compare=False)
+    """The attribute that declares NaN as a fill value. That needs no ``encoding``: it only explains NaN in results."""
 
     @property
     def has_parts(self) -> bool:

@@ -68,6 +68,7 @@ class Hdf5Input(Source):
         self.is_writable = not owns_file and dataset.file.mode != "r"
         self.identity = stored.identity
         self.content_key = stored.content_key
+        self.nan_fill = stored.nan_fill
         self.held_bytes = LIBRARY_BYTES
         self.touched_bytes = CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
         self._callers_file: h5py.h5f.FileID | None = None

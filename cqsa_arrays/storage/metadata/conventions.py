@@ -288,6 +288,20 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
     }
 
 
+def nan_fill_of(array: Any, dtype: np.dtype) -> str:
+    """Return the attribute that declares NaN as a fill value of ``array``, whose elements have ``dtype``; else ""."""
+    if dtype.kind in "biu":
+        return ""
+    owner = owner_of_attributes(array)
+    attributes = stated_attributes(owner) if library_of(owner) == "zarr" else attributes_of(owner)
+    for name in attributes:
+        if normalize(name) in FILLS:
+            with suppress(TypeError, ValueError):  # not numeric
+                if np.isnan(np.asarray(attributes[name], np.float64)).any():
+                    return str(name)
+    return ""
+
+
 def stated_attributes(array: Any) -> Any:
     """Return the ``attrs`` of ``array``, if it has any; those of Zarr with the _FillValue that xarray would find."""
     if library_of(array) != "zarr":

@@ -62,6 +62,7 @@ class ContiguousInput(Source):
         self.dtype = stored.dtype
         self.identity = stored.identity
         self.content_key = stored.content_key
+        self.nan_fill = stored.nan_fill
         form = "unpacked to a temporary file" if member else "contiguous"
         self.description = f"{stored.description}, {form}"
 

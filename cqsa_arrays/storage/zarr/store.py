@@ -30,7 +30,7 @@ from ..layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
 from ..layout_attribute import stated_layout
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_errors, read_slice
-from ..metadata.conventions import describe_encoding, refuse_nullable_column
+from ..metadata.conventions import describe_encoding, nan_fill_of, refuse_nullable_column
 from ..metadata.encoding import Encoding, encoding_of, unapplied_type
 from ..metadata.quantities import stated_unit
 from ..metadata.times import time_unit
@@ -263,6 +263,7 @@ def stored(
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
         units=stated_unit(array.attrs), unapplied_type=unapplied_type(array, dtype, encoding),
         time_unit=time_unit(array.attrs),
+        nan_fill=nan_fill_of(array, dtype),
     )  # fmt: skip
 
 
@@ -297,6 +298,7 @@ def _add_facts(sliced: SlicedInput, stored_array: StoredArray) -> None:
     """Identify ``sliced`` by its store, name its chunks as they are stored, and count the memory of its archive."""
     sliced.content_key = stored_array.content_key
     sliced.chunks_note = stored_array.chunks_note
+    sliced.nan_fill = stored_array.nan_fill
     if stored_array.kind == ZIPPED_KIND:
         with open_archive(stored_array.path) as archive:
             sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
