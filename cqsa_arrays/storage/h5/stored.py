@@ -19,6 +19,7 @@ from ..libraries.dataset_storage import has_external_files, has_variable_length,
 from ..metadata.conventions import (
     describe_encoding,
     layout_advice,
+    nan_fill_of,
     refuse_decoded_values,
     refuse_empty_matlab_array,
     refuse_matlab_object,
@@ -90,6 +91,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         units = stated_unit(dataset.attrs)
         times = time_unit(dataset.attrs) if units else None
         unapplied = unapplied_type(dataset, dtype, encoding)
+        nan_fill = nan_fill_of(dataset, dtype)
     if shape is None:  # HDF5's null dataspace
         sentence = f"{dataset.name} has no elements"
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", sentence=sentence)
@@ -132,6 +134,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         written_shape=None if shape == dataset.shape else dataset.shape,
         unapplied_type=unapplied,
         holds_flags=flags is not None,
+        nan_fill=nan_fill,
     )
 
 

@@ -66,6 +66,7 @@ class PartsInput(Source):
         self.dtype = array.dtype
         self.content_key = array.content_key
         self.has_fill_values = any(file.encoding and file.encoding.fills for file in array.files)
+        self.nan_fill = next((file.nan_fill for file in array.files if file.nan_fill), "")
         self.description = f"{array.description}, {array.parts_summary}{_encodings_note(array)}"
         self.chunks_note = _chunks_note(array)
 
