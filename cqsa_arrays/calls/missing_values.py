@@ -27,12 +27,15 @@ from ..storage.grids.patches import Patches, cells_of
 from ..storage.grids.source import patches_in
 from ..storage.inputs import MASKS
 from ..storage.key_vectors import along_keys, has_key_pieces
+from ..storage.layout import Shape4
 from ..storage.libraries.sliced import SlicedInput, SlicedSource
+from ..storage.metadata.encoding import Encoding
 from ..storage.reading.chunk_grid import ChunkGrid
 from ..storage.stored_array import JOINED
 from ..system.errors import CqsaError
 from .arguments import named_array
 from .grids import has_same_cells
+from .options import Options
 from .request import Pass
 from .score_faults import nan_score_advice
 
@@ -46,29 +49,42 @@ FILL_ADVICE = (
 
 
 class FilledInput(NamedTuple):
-    """An ``array`` that may have missing values, the ``layout`` it is read in, and the ``names`` of its inputs."""
+    """An ``array`` that may have missing values, the ``layout`` it is read in, and the ``names`` of its inputs.
+
+    The array may be the name of a file. That is opened again, with the ``options``, only if a result has NaN.
+    """
 
     array: Any
     layout: Layout
     names: list[str]
+    options: Options
     scratch: str | None = None  # the folder for temporary files
 
 
 def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
-    """Return the inputs that may have missing values, each array once. Masks are left out."""
-    inputs: dict[object, FilledInput] = {}
+    """Return the inputs of each pass that may have missing values. Masks are left out."""
+    inputs = []
     for checked in passes:
         request = checked.request
         for name, source in checked.inputs.named.items():
             if name not in MASKS and _may_spread_nan(checked, name):
-                array = named_array(request.arrays[name], name, source.layout, request.options)
-                cells = cells_of(array)
-                key = cells.stored if isinstance(cells, DiskArray) else id(cells)
-                filled = FilledInput(array, source.layout, [], source.innermost.scratch)
-                names = inputs.setdefault(key, filled).names
-                if name not in names:
-                    names.append(name)
-    return list(inputs.values())
+                scratch = source.innermost.scratch
+                inputs.append(FilledInput(request.arrays[name], source.layout, [name], request.options, scratch))
+    return inputs
+
+
+def _distinct_arrays(inputs: Iterable[FilledInput]) -> list[FilledInput]:
+    """Open the arrays of the ``inputs``, and return each once, with the names of all its inputs."""
+    distinct: dict[object, FilledInput] = {}
+    for filled in inputs:
+        [name] = filled.names
+        array = named_array(filled.array, name, filled.layout, filled.options)
+        cells = cells_of(array)
+        key = cells.stored if isinstance(cells, DiskArray) else id(cells)
+        names = distinct.setdefault(key, filled._replace(array=array, names=[])).names
+        if name not in names:
+            names.append(name)
+    return list(distinct.values())
 
 
 def _may_spread_nan(checked: Pass, name: str) -> bool:
@@ -76,7 +92,9 @@ def _may_spread_nan(checked: Pass, name: str) -> bool:
     source = checked.inputs[name]
     patches = patches_in(source)
     if patches is None:
-        return _marks_missing_values(source)
+        # Most files of xarray declare NaN. A layer is so fast that searching its result would add up to a third.
+        is_layer = "k" not in checked.inputs.named
+        return _marks_missing_values(source) or (not is_layer and bool(source.innermost.nan_fill))
     if patches.fills_cells:
         return False
     request = checked.request
@@ -139,7 +157,7 @@ class _Gap(NamedTuple):
 
 def _gaps(inputs: Iterable[FilledInput]) -> list[_Gap]:
     gaps = []
-    for filled in inputs:
+    for filled in _distinct_arrays(inputs):
         place = _first_missing_cell(filled) if isinstance(filled.array, Patches) else _first_missing(filled)
         if place is not None:
             gaps.append(_Gap(filled, place))
@@ -187,34 +205,86 @@ def _first_missing_cell(filled: FilledInput) -> str | None:
 
 def _first_missing(filled: FilledInput) -> str | None:
     """Describe the first block with a missing value that is found; None if there is none."""
+    name = filled.names[0]
     for label, array in _arrays_in(filled):
-        with closing(as_source(array, filled.names[0])) as source:
+        with closing(as_source(array, name)) as source:
             source.use_scratch(filled.scratch)
-            stored = source.innermost
-            if isinstance(stored, SlicedSource) and stored.may_be_masked:
-                token = stored.find_masked_token()
-                if token is not None:
-                    return f"{label} has a masked value in token {token}"
-            if not isinstance(source, DecodedSource):
-                continue
-            for tokens, block in _blocks(source.original):
-                numbers = source.encoding.numbers(block)
-                for fill in source.encoding.fills:
-                    is_missing = (numbers == fill.number).any(axis=(0, 1, 3))
-                    if is_missing.any():
-                        return f"{label} has {fill} in token {tokens.start + int(is_missing.argmax())}"
+            element = _masked_element(source) or _filled_element(source)
+            if element is not None:
+                return f"{label} has {element.mark} {_place(element, name, source.shape)}"
     return None
 
 
+class _MissingElement(NamedTuple):
+    """Where an element is missing, and the ``mark`` that says so. The tokens of a bias are its queries."""
+
+    mark: str
+    token: int
+    column: int
+
+
+def _place(element: _MissingElement, name: str, shape: Shape4) -> str:
+    """Say where an ``element`` is in the input ``name``, which has this logical ``shape``."""
+    if name != "bias":
+        return f"in token {element.token}"
+    _, _, queries, keys = shape
+    if queries == 1:
+        return f"for key {element.column}"
+    if keys == 1:
+        return f"for query {element.token}"
+    return f"for query {element.token} and key {element.column}"
+
+
+def _masked_element(source: TokenSource) -> _MissingElement | None:
+    stored = source.innermost
+    if not (isinstance(stored, SlicedSource) and stored.may_be_masked):
+        return None
+    indices = stored.find_masked_element()
+    return None if indices is None else _MissingElement("a masked value", *indices)
+
+
+def _filled_element(source: TokenSource) -> _MissingElement | None:
+    """Return the first element with a fill value that is found; None if there is none."""
+    nan_fill = source.innermost.nan_fill
+    encoding = None
+    if isinstance(source, DecodedSource):
+        encoding = source.encoding
+        source = source.original
+    elif not nan_fill:
+        return None
+    for tokens, block in _blocks(source):
+        for mark, is_missing in _fills_in(block, encoding, nan_fill):
+            if not is_missing.any():
+                continue
+            token, column = divmod(int(is_missing.any(axis=(0, 1)).argmax()), block.shape[3])
+            if has_key_pieces(source):  # the tokens of its blocks are its columns
+                return _MissingElement(mark, 0, tokens.start + token)
+            return _MissingElement(mark, tokens.start + token, column)
+    return None
+
+
+def _fills_in(block: np.ndarray, encoding: Encoding | None, nan_fill: str) -> Iterator[tuple[str, np.ndarray]]:
+    """Yield each fill value as text, with flags for the stored elements in ``block`` that have it."""
+    if encoding is not None:
+        numbers = encoding.numbers(block)
+        for fill in encoding.fills:
+            yield str(fill), numbers == fill.number
+    if nan_fill:
+        with np.errstate(invalid="ignore"):  # signaling NaN
+            is_nan = np.isnan(block)
+        yield f"{nan_fill} = NaN", is_nan
+
+
 def _arrays_in(filled: FilledInput) -> Iterable[tuple[str, Any]]:
-    """Return the input, and its parts or sources that have an encoding, each with its label."""
+    """Return the input, and its parts or sources that have an encoding or a fill value, each with its label."""
     array = filled.array
     if not isinstance(array, DiskArray):
         return [("the array", array if isinstance(array, MatchedArray) else MatchedArray(array, filled.layout, {}))]
     stored = array.stored.in_layout(filled.layout)
     parts = map(stored.oriented, stored.parts) if stored.kind == JOINED else [stored]
-    files = (file for part in parts for file in part.files if file.encoding is not None and 0 not in file.shape)
-    return ((file.label, DiskArray(file.in_layout(file.layout), array.locking)) for file in files)
+    files = (file for part in parts for file in part.files if 0 not in file.shape)
+    marked = (file for file in files if file.encoding is not None or file.nan_fill)
+    return ((file.label, DiskArray(file.in_layout(file.layout), array.locking)) for file in marked)
 
 
 def _blocks(source: TokenSource) -> Iterator[tuple[Range, np.ndarray]]:

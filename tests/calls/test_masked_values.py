@@ -67,7 +67,8 @@ CALLS = {
 @pytest.mark.parametrize("name", CALLS)
 def test_other_calls(name, caplog):
     CALLS[name](masked(POINTS, 7))
-    assert_warned(caplog, "has a masked value in token 7")
+    place = "for query 7 and key 0" if name == "bias" else "in token 7"
+    assert_warned(caplog, f"has a masked value {place}")
 
 
 def test_no_warning_if_nothing_is_spoiled_or_nothing_is_masked(caplog):

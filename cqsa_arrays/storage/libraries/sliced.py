@@ -31,6 +31,7 @@ from ..metadata.conventions import (
     dataset_behind,
     is_hdf5_text,
     library_of,
+    nan_fill_of,
     owner_of_attributes,
     refuse_open_matlab_object,
 )
@@ -434,6 +435,11 @@ class SlicedInput(Source):
         """Whether it may have masked elements, which are read as NaN."""
         return may_have_masked_elements(self.array)
 
+    @lazy_attribute
+    def nan_fill(self) -> str:
+        with self._lock:
+            return nan_fill_of(self.array, self.dtype)
+
     def _read_slice(
         self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...], *, cuts_chunks: bool = False
     ) -> np.ndarray:
@@ -653,8 +659,8 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         slice_bytes = max(columns * self.dtype.itemsize, self._computing_bytes)
         return slice_bytes + CHUNK_COPIES * chunk_elements * self.dtype.itemsize
 
-    def find_masked_token(self) -> int | None:
-        """Return a token with a masked element, in the array's own order; None if there is none."""
+    def find_masked_element(self) -> tuple[int, int] | None:
+        """Return the token and the column of a masked element, in the array's own order; None if there is none."""
         pieces = Range(0, self.shape[3]).split(piece_keys(self))
         for batch, heads, tokens in self._joined_grid().boxes(*(Range(0, length) for length in self.shape[:3])):
             for columns in pieces:
@@ -662,6 +668,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
                 with read_errors(self._label, slices):
                     block = self._library_slice(slices)
                 if np.ma.is_masked(block):
-                    is_masked = self.layout.logical(np.ma.getmaskarray(block)).any(axis=(0, 1, 3))
-                    return tokens.start + int(is_masked.argmax())
+                    is_masked = self.layout.logical(np.ma.getmaskarray(block)).any(axis=(0, 1))
+                    token, column = divmod(int(is_masked.argmax()), len(columns))
+                    return tokens.start + token, columns.start + column
         return None
