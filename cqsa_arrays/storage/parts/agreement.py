@@ -16,6 +16,7 @@ from ..metadata.labels import check_positions, position_warning
 from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_in_file, labels_of_axis
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
+from .categories import warn_of_different_categories
 from .coordinates import JoinedCoordinate, Piece, joined_coordinate, numbering_restarts, pieces_by_axis
 from .joining import layout_advice
 
@@ -59,6 +60,7 @@ class PartLabels:
             if part.has_parts:
                 PartLabels(self._locking).check(part, argument)
         _check_labels(array, self._pieces_of(array), argument)
+        warn_of_different_categories(array, self._locking)
         self._checked_axes.add(array.token_axis)
 
     def _pieces_of(self, array: StoredArray) -> list[list[Piece]]:
