@@ -11,7 +11,6 @@ import logging
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from itertools import accumulate
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,6 +19,7 @@ from ..engine import Inputs
 from ..engine.missing_rows import missing_queries
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source, is_on_gpu
+from ..storage.boxes.nan_search import has_more_nan
 from ..storage.boxes.opening import open_boxes
 from ..storage.converted import DecodedSource
 from ..storage.grids.naming import cell_text, grid_dimensions
@@ -33,7 +33,7 @@ from ..storage.metadata.encoding import Encoding
 from ..storage.reading.chunk_grid import ChunkGrid
 from ..storage.stored_array import JOINED
 from ..system.errors import CqsaError
-from .arguments import named_array
+from .arguments import max_threads, named_array
 from .grids import has_same_cells
 from .options import Options
 from .request import Pass
@@ -115,7 +115,7 @@ def _marks_missing_values(source: TokenSource) -> bool:
 def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], inputs: Inputs) -> None:
     """Log a warning that names the first missing value of each ``filled`` input, if one of ``results`` has NaN."""
     with suppress(CqsaError):  # the result is complete, even if a file cannot be read again
-        if not filled or not _has_nan(results, inputs):
+        if not filled or not _has_nan(results, inputs, filled[0].options):
             return
         gaps = _gaps(filled)
         if gaps:
@@ -137,7 +137,7 @@ def explain_infinite_scores(results: Mapping[str, Any], passes: Sequence[Pass]) 
     if any(source.device_index is not None for source in sources) or any(map(is_on_gpu, results.values())):
         return  # the call would have to wait for the GPU
     with suppress(CqsaError):
-        if not _has_nan(results, checked.inputs) or not all(map(is_finite, sources)):
+        if not _has_nan(results, checked.inputs, checked.request.options) or not all(map(is_finite, sources)):
             return
         advice = nan_score_advice(score.formula)
         logger.warning(
@@ -174,17 +174,18 @@ def is_finite(source: TokenSource) -> bool:
     return all(np.isfinite(block).all() for _, block in _blocks(source))
 
 
-def _has_nan(results: Mapping[str, Any], inputs: Inputs) -> bool:
+def _has_nan(results: Mapping[str, Any], inputs: Inputs, options: Options) -> bool:
     """Whether any of the ``results`` of these ``inputs`` has NaN, apart from the rows of missing queries."""
     missing = missing_queries(inputs)
     for result in results.values():
         shape = tuple(result.shape)
         intended_count = 0 if missing is None else missing.count * (math.prod(shape) // missing.cell_count)
-        with closing(open_boxes(result, "out")) as source, np.errstate(invalid="ignore"):
+        with closing(open_boxes(result, "out")) as source:
             if source.dtype.kind in "biu":
                 continue
-            counts = accumulate(np.count_nonzero(np.isnan(block)) for block in map(source.read, source.small_boxes()))
-            if any(count > intended_count for count in counts):
+            # An output file stores NaN as it is, and decoding would take as long as reading.
+            searched = source.undecoded if isinstance(result, DiskArray) else source
+            if has_more_nan(searched, intended_count, max_threads(options, None)):
                 return True
     return False
 

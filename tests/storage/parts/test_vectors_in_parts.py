@@ -1,6 +1,7 @@
 """A mask or bias with one axis may lie in parts. It gives the values of the joined vector, whole or paged."""
 
 import os
+import re
 import shutil
 import tracemalloc
 from collections import Counter
@@ -164,6 +165,25 @@ def test_a_wrong_flag_in_the_last_part_is_refused(is_paged, flag, message):
     write_netcdf(np.append(KEEP[:-1], flag))
     with pytest.raises(ArgumentError, match=message):
         cqsa.attention(X, X, X, mask="month-*.nc:/keep", options=cqsa.Options(chunks=3))
+
+
+def test_enums_and_booleans_may_be_parts_of_one_mask(is_paged):
+    x, keep, _ = write_days()
+    for number, base in ((0, "u1"), (3, ">i4")):
+        with h5py.File(f"day-{number}.h5", "a") as file:
+            flags = file.pop("keep")[...].astype(base)
+            file.create_dataset("keep", data=flags, dtype=h5py.enum_dtype({"FALSE": 0, "TRUE": 1, "NA": 2}, base))
+    with pytest.raises(ArgumentError, match="holds flags"):
+        cqsa.attention(x, x, x, bias=keep)
+    assert_job(dense(X, X, X, KEEP), x, x, x, mask=keep)
+
+
+@pytest.mark.parametrize("fill", [np.nan, -999.0])
+def test_a_gap_in_a_bias_is_named_with_its_part(is_paged, fill, caplog):
+    for number, weights in enumerate(np.split(np.where(np.arange(KEYS) == 617, np.nan, WEIGHTS), 3)):
+        xr.Dataset({"w": ("n", weights)}).to_netcdf(f"w-{number}.nc", encoding={"w": {"_FillValue": fill}})
+    assert np.isnan(cqsa.attention(X, X, X, bias="w-*.nc:/w", options=cqsa.Options(chunks=3))).all()
+    assert re.search(r"w-2\.nc:/w has _FillValue = \S+ for key 17", caplog.text)
 
 
 def test_the_labels_of_the_parts_are_those_of_the_keys():
