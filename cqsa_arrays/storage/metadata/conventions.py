@@ -336,7 +336,7 @@ def changes_values(attribute: str) -> bool:
 def changes_meaning(attribute: str) -> bool:
     """Whether an attribute of this name may decide how the elements or axes of an HDF5 dataset are read."""
     name = normalize(attribute)
-    others = ("layout", "dtype", "units", *_OTHER_PACKING)
+    others = ("layout", "dtype", "units", "calendar", *_OTHER_PACKING)
     return name in _VALUE_ATTRIBUTES or name in others or name.startswith("matlab")
 
 

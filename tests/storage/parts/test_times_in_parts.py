@@ -170,3 +170,10 @@ def test_the_sources_of_a_virtual_dataset_stay_refused():
     mappings = [(slice(2 * day - 2, 2 * day), h5py.VirtualSource(f"t-{day}.h5", "x", (2,))) for day in (1, 2)]
     with pytest.raises(ArgumentError, match="has the unit"):
         cqsa.open(save_virtual("all.h5", (4,), "i8", mappings))
+
+
+def test_a_part_that_differs_from_another_only_in_its_calendar_is_refused():
+    for number, (day, calendar) in enumerate([(1, "noleap"), (2, "noleap"), (2, "360_day")]):
+        save(f"t-{number}", np.arange(2), units=f"days since 2024-03-0{day}", calendar=calendar)
+    with pytest.raises(ArgumentError, match=r"part \S*t-2\.h5"):
+        cqsa.open("t-*.h5:/x")
