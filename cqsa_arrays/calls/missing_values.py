@@ -1,8 +1,9 @@
 """Say where the NaN of a result comes from: a missing value or an infinite score. Both are easy to overlook.
 
 This looks at the finished result, and not at what a run reads, because a job may take many runs and processes. It reads
-the result once if an input has a fill value or a mask or is patches, or if the score is a formula. It reads the inputs
-only if the result has NaN. If q is patches with a ``fill``, its missing cells are NaN on purpose, and do not count.
+the result once if an input has a fill value or a mask or is patches, or if the score is a formula. A single run that
+has written no NaN to a disk saves that. It reads the inputs only if the result has NaN. If q is patches with a
+``fill``, its missing cells are NaN on purpose, and do not count.
 """
 
 from __future__ import annotations
@@ -207,10 +208,12 @@ def _first_missing_cell(filled: FilledInput) -> str | None:
 def _first_missing(filled: FilledInput) -> str | None:
     """Describe the first block with a missing value that is found; None if there is none."""
     name = filled.names[0]
-    for label, array in _arrays_in(filled):
+    for label, array, first_key in _arrays_in(filled):
         with closing(as_source(array, name)) as source:
             source.use_scratch(filled.scratch)
             element = _masked_element(source) or _filled_element(source)
+            if element is not None and first_key:
+                return f"{label} has {element.mark} for key {first_key + element.column}, its element {element.column}"
             if element is not None:
                 return f"{label} has {element.mark} {_place(element, name, source.shape)}"
     return None
@@ -276,16 +279,31 @@ def _fills_in(block: np.ndarray, encoding: Encoding | None, nan_fill: str) -> It
         yield f"{nan_fill} = NaN", is_nan
 
 
-def _arrays_in(filled: FilledInput) -> Iterable[tuple[str, Any]]:
-    """Return the input, and its parts or sources that have an encoding or a fill value, each with its label."""
+class _SearchedArray(NamedTuple):
+    """An input, or one of its files. The ``first_key`` is 0 unless it is a later part of a vector of the keys."""
+
+    label: str
+    array: Any
+    first_key: int = 0
+
+
+def _arrays_in(filled: FilledInput) -> Iterator[_SearchedArray]:
+    """Yield the input, or its files that have an encoding or a fill value."""
     array = filled.array
     if not isinstance(array, DiskArray):
-        return [("the array", array if isinstance(array, MatchedArray) else MatchedArray(array, filled.layout, {}))]
+        matched = array if isinstance(array, MatchedArray) else MatchedArray(array, filled.layout, {})
+        yield _SearchedArray("the array", matched)
+        return
     stored = array.stored.in_layout(filled.layout)
     parts = map(stored.oriented, stored.parts) if stored.kind == JOINED else [stored]
-    files = (file for part in parts for file in part.files if 0 not in file.shape)
-    marked = (file for file in files if file.encoding is not None or file.nan_fill)
-    return ((file.label, DiskArray(file.in_layout(file.layout), array.locking)) for file in marked)
+    earlier_keys = 0
+    for part in parts:
+        for file in part.files:
+            if 0 not in file.shape and (file.encoding is not None or file.nan_fill):
+                opened = DiskArray(file.in_layout(file.layout), array.locking)
+                yield _SearchedArray(file.label, opened, earlier_keys if file is part else 0)
+        if stored.is_joined_along_keys:
+            earlier_keys += stored.part_tokens(part)
 
 
 def _blocks(source: TokenSource) -> Iterator[tuple[Range, np.ndarray]]:

@@ -17,6 +17,7 @@ from ..durable.status import call_status
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
 from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
+from ..engine.nan_sink import NanNotingSink
 from ..planner import Plan
 from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
@@ -114,8 +115,9 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
 def _run_plain(jobs: list[Job], request: Request, opened: ExitStack) -> dict[str, Any]:
     """Run a call that is not durable, and return its results where the caller expects them."""
     filled = filled_inputs(jobs)
-    results = _run_jobs(jobs, opened)
-    explain_nan({name: results[name] for name in request.reduction.returns}, filled, jobs[0].inputs)
+    results, may_have_nan = _run_jobs(jobs, opened)
+    if may_have_nan:
+        explain_nan({name: results[name] for name in request.reduction.returns}, filled, jobs[0].inputs)
     explain_infinite_scores(results, jobs)
     if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
         return _with_earlier_on_gpu(request, jobs, results)
@@ -281,13 +283,13 @@ def _run_durable_share(jobs: list[Job], opened: ExitStack, share: Share, stop: S
     return ended, replace(plan, device=job.plan.device)
 
 
-def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
-    """Run the jobs of a call that is not durable, and return all their outputs."""
+def _run_jobs(jobs: list[Job], opened: ExitStack) -> tuple[dict[str, Any], bool]:
+    """Run the jobs of a call that is not durable. Return all their outputs, and whether these may have NaN."""
     with recorded(jobs[-1].request.options.trace), ExitStack() as stack:
         watch = ChangeWatch(stack)
         if len(jobs) == 1:
-            results, _ = compute(jobs[0], watch)
-            return results
+            results, report = compute(jobs[0], watch)
+            return results, report.may_have_nan
         for job in jobs:
             watch.add(job.inputs)
         opened.close()  # each pass opens its inputs again, and their caches must not count against the free space
@@ -295,7 +297,7 @@ def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
         for target in disk_targets(jobs[-1].request.out):
             target.require_space()
         folder = _folder_of_passes(jobs, opened)
-        return _run_passes(jobs, folder, watch)
+        return _run_passes(jobs, folder, watch), True
 
 
 def _check_output_file(jobs: list[Job]) -> None:
@@ -446,6 +448,8 @@ def execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
     wait_for_inputs(job)
     missing = MissingRows.of(problem, job.inputs)
     row_sink = sink if missing is None or isinstance(sink, ArraySink) else BlankingSink(sink, missing)
+    if not isinstance(sink, ArraySink) and filled_inputs([job]):
+        row_sink = NanNotingSink(row_sink)
     results = OutputResults.of_plan(job.plan, row_sink, accumulator)
     progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan
@@ -461,4 +465,6 @@ def execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
         missing.blank_arrays(sink)
     if problem.order is not None:
         problem.order.restore(sink)
+    if isinstance(row_sink, NanNotingSink):
+        return replace(report, may_have_nan=row_sink.has_nan)
     return report

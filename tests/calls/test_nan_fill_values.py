@@ -200,3 +200,17 @@ def test_the_result_of_a_layer_is_not_searched(monkeypatch):
     monkeypatch.setattr(missing_values, "_has_nan", None)
     out = cqsa.rms_norm(write("x.nc", with_gap(X, 17)))
     assert np.flatnonzero(np.isnan(out).any(axis=1)).tolist() == [17]
+
+
+@pytest.mark.parametrize("out", ["out.h5", "out.zarr", "target"])
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_a_result_on_disk_is_read_again_only_if_nan_was_written(out, dtype, monkeypatch, caplog):
+    def attend_to(values):
+        target = zarr.create_array({}, shape=X.shape, dtype=dtype) if out == "target" else out
+        options = cqsa.Options(overwrite=out != "target", chunks=3)
+        cqsa.attention(X, X, write("x.nc", values), mask=cqsa.window(0, 0), dtype=dtype, out=target, options=options)
+
+    attend_to(with_gap(X, (39, 2)))
+    assert "NaN in token 39" in caplog.text
+    monkeypatch.setattr(missing_values, "_has_nan", None)
+    attend_to(X)

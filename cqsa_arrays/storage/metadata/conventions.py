@@ -296,7 +296,7 @@ def nan_fill_of(array: Any, dtype: np.dtype) -> str:
     attributes = stated_attributes(owner) if library_of(owner) == "zarr" else attributes_of(owner)
     for name in attributes:
         if normalize(name) in FILLS:
-            with suppress(TypeError, ValueError):  # not numeric
+            with suppress(TypeError, ValueError, OverflowError):  # no float
                 if np.isnan(np.asarray(attributes[name], np.float64)).any():
                     return str(name)
     return ""
