@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..system.errors import ArgumentError
 from .inputs import MASKS
-from .stored_array import StoredArray
+from .stored_array import JOINED, StoredArray
 
 
 def refuse_flags(stored: StoredArray, argument: str) -> None:
@@ -14,6 +14,17 @@ def refuse_flags(stored: StoredArray, argument: str) -> None:
     for file in stored.files:
         if file.holds_flags:
             raise flags_error(file.label, argument)
+
+
+def refuse_boolean_parts(bias: StoredArray) -> None:
+    """Raise ArgumentError if only some parts of a ``bias`` are booleans. Joined, they would no longer hide keys."""
+    if bias.kind != JOINED or bias.dtype == bool:
+        return
+    for part in bias.parts:
+        if part.dtype == bool and 0 not in part.shape:
+            sentence = f"the part {part.place} has booleans, but other parts have numbers"
+            remedy = "If all are flags, pass it as the mask."
+            raise ArgumentError("bias", f"booleans in the part {part.place}", "numbers", remedy, sentence=sentence)
 
 
 def flags_error(label: str, argument: str) -> ArgumentError:

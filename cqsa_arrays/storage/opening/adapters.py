@@ -21,7 +21,7 @@ from ...system.wording import type_phrase
 from ..converted import decoded
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
-from ..flags import refuse_flags
+from ..flags import refuse_boolean_parts, refuse_flags
 from ..layout import LAYOUTS, LSE_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
 from ..layout_attribute import stated_layout
 from ..libraries.backing import backing_datasets, sliced_by_dask
@@ -120,7 +120,10 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
                 refuse_reversed_array(array.stored, argument)
             array = array.in_layout(parse_layout(layout, array.ndim, argument))
         if argument in PAIR_INPUTS and array.layout.name not in ("n", "d"):  # it has more than queries or keys
-            refuse_parts(array.stored, argument)
+            remedy = "Join them in a virtual dataset, or store each with a single axis, that of the keys."
+            refuse_parts(array.stored, argument, remedy)
+        if argument == "bias":
+            refuse_boolean_parts(array.stored)
         array.check_axes(argument)
         return array.source()
     if is_dataset(array):

@@ -260,7 +260,7 @@ def _warn_of_repeats(parts: Sequence[StoredArray], argument: str) -> None:
                 return
 
 
-def refuse_parts(stored: StoredArray, argument: str) -> None:
+def refuse_parts(stored: StoredArray, argument: str, remedy: str = "Join them in a virtual dataset.") -> None:
     """Raise ArgumentError for the parts of a pattern or a list, as an ``argument`` without a single token axis."""
     if stored.kind == JOINED:
         expected = f"one array, because {argument} has no single token axis along which parts could be joined"
@@ -269,7 +269,7 @@ def refuse_parts(stored: StoredArray, argument: str) -> None:
             f"{stored.label} is in {stored.parts_summary}, but {argument} has no single token axis along which to join"
             " them"
         )
-        raise ArgumentError(argument, found, expected, "Join them in a virtual dataset.", sentence=sentence)
+        raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
 
 
 def refuse_joined_slices(array: object, entries: int, argument: str) -> None:

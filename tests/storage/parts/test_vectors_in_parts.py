@@ -183,7 +183,7 @@ def test_a_gap_in_a_bias_is_named_with_its_part(is_paged, fill, caplog):
     for number, weights in enumerate(np.split(np.where(np.arange(KEYS) == 617, np.nan, WEIGHTS), 3)):
         xr.Dataset({"w": ("n", weights)}).to_netcdf(f"w-{number}.nc", encoding={"w": {"_FillValue": fill}})
     assert np.isnan(cqsa.attention(X, X, X, bias="w-*.nc:/w", options=cqsa.Options(chunks=3))).all()
-    assert re.search(r"w-2\.nc:/w has _FillValue = \S+ for key 17", caplog.text)
+    assert re.search(r"w-2\.nc:/w has _FillValue = \S+ for key 617, its element 17", caplog.text)
 
 
 def test_the_labels_of_the_parts_are_those_of_the_keys():
@@ -199,6 +199,13 @@ def test_a_vector_along_the_heads_is_refused_in_parts():
         xr.DataArray([1.0, 2.0], dims="head", name="bias").to_netcdf(f"heads-{number}.nc")
     with pytest.raises(ArgumentError, match="has no single token axis"):
         cqsa.attention(x, x, x, bias="heads-*.nc:/bias")
+
+
+def test_a_bias_is_refused_if_only_some_parts_are_booleans():
+    bias = cqsa.open([save("first", KEEP[:400].astype("u1")), save("second", KEEP[400:])])
+    with pytest.raises(ArgumentError, match=r"second\.h5:/x has booleans.*pass it as the mask"):
+        cqsa.attention(X, X, X, bias=bias)
+    assert_close(cqsa.attention(X, X, X, mask=bias), dense(X, X, X, KEEP))
 
 
 def test_a_missing_part_is_refused():
