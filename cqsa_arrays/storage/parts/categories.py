@@ -47,7 +47,7 @@ def warn_of_different_categories(array: StoredArray, locking: Locking) -> None:
     part_by_categories: dict[_Categories, StoredArray] = {}
     for part in parts:
         categories = _categories_of(part, locking)
-        if categories is None:
+        if categories is None or not categories.length:  # without categories, all its codes are -1
             continue
         part_by_categories.setdefault(categories, part)
         if len(part_by_categories) > 1:

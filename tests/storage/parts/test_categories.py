@@ -171,3 +171,11 @@ def test_damaged_categories_raise_nothing(caplog):
     os.truncate("s2.zarr/obs/donor/categories/0", 5)
     attend("s?.zarr/obs/donor/codes")
     assert not caplog.messages
+
+
+def test_a_part_without_categories_needs_no_warning(caplog):
+    write("s1.h5ad", ["a", "b"])
+    write("s2.h5ad", ["a"])
+    replace_categories("s2.h5ad", lambda column: column.create_dataset("categories", (0,), "S1"))
+    attend("s?.h5ad:/obs/donor/codes")
+    assert not caplog.messages
