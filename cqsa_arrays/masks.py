@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .calls.doubtful_arrays import warn_of_shuffled_rows
+from .calls.doubtful_arrays import warn_of_other_origins, warn_of_shuffled_rows
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
 from .scoring.masking.base import ANY, FAR, Mask, building_mask
@@ -233,6 +233,7 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     queries = _ids(query_ids, "query_ids")
     keys = queries if key_ids is None else _ids(key_ids, "key_ids")
     _check_entries(queries, keys)
+    warn_of_other_origins(query_ids, key_ids)
     intervals, is_exact = segments_of_entries(queries, keys)
     if is_exact:
         if not has_one_layer(intervals):  # beside a window in a grid, kernels compare the ids instead

@@ -42,6 +42,7 @@ from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of
 from ..storage.layout import NO_LAYOUT
 from ..storage.metadata.default_dimensions import completed_dimensions
+from ..storage.metadata.quantities import unit_attributes
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
 from ..storage.reading.cache_space import leave_disk_space
 from ..storage.reading.chunked_tokens import copied_cell
@@ -194,7 +195,7 @@ def _block_dtype(source: TokenSource) -> np.dtype:
 
 def _output_for(name: str, source: TokenSource, dtype: np.dtype, unit: str | None) -> Output:
     layout = Layout(_BY_HEAD.get(source.layout.name, source.layout.name))
-    attributes = {} if unit is None else {"units": unit}
+    attributes = {} if unit is None else unit_attributes(unit)
     geometry = geometry_of(source)
     grid = None if geometry is None else GridAxes(geometry.grid, ())
     return Output(name, source.shape, dtype, layout, attributes=attributes, grid=grid)

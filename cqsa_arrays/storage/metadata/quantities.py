@@ -56,6 +56,12 @@ def stated_unit(attributes: Any) -> str | None:
     return text
 
 
+def unit_attributes(unit: str) -> dict[str, str]:
+    """Return the attributes of which ``stated_unit`` makes ``unit``."""
+    text, _, calendar = unit.partition(CALENDAR)
+    return {"units": text, "calendar": calendar} if calendar else {"units": text}
+
+
 def is_unit(value: object) -> bool:
     """Whether ``value``, which an array gives as its unit, says more than that it holds plain numbers."""
     if isinstance(value, (str, bytes)):

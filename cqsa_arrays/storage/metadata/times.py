@@ -46,10 +46,6 @@ class TimeUnit(NamedTuple):
         step = next(name for name, step_ns in STEPS_NS.items() if step_ns == self.step_ns)
         return f"{step} since {self.origin}" if self.origin else step
 
-    def has_scale_of(self, other: TimeUnit) -> bool:
-        """Whether both units differ at most in their origins."""
-        return (self.step_ns, self.calendar) == (other.step_ns, other.calendar)
-
 
 def time_unit(attributes: Mapping[str, Any]) -> TimeUnit | None:
     """Return what the attributes ``units`` and ``calendar`` mean; None unless it is a time with a step of one length.

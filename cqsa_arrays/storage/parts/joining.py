@@ -15,11 +15,9 @@ from ...system.wording import Choice, Phrase
 from ..dtypes import common_dtype
 from ..layout import LAYOUTS, transposing_advice
 from ..metadata.encoding import Encoding
-from ..metadata.quantities import check_units
-from ..metadata.times import GREGORIAN
-from ..metadata.unit_names import CALENDAR
+from ..metadata.quantities import Agreement, agreement, check_units
 from ..stored_array import JOINED, StoredArray
-from .origins import counted_from, shared_time_unit
+from .origins import conversion_advice, counted_from, shared_time_unit
 from .placement import Placement, Runs, whole
 
 
@@ -46,7 +44,7 @@ def joined(
     model = _usual_part(filled)
     for part in filled:
         _check_alike(part, model, argument)
-    time_unit = shared_time_unit(filled)
+    time_unit = shared_time_unit(filled, argument) if _units_contradict(filled) else None
     units = common_units(filled, argument) if time_unit is None else filled[0].units
     parts = [counted_from(part, time_unit) for part in parts]
     filled = [part for part in parts if 0 not in part.shape]
@@ -109,6 +107,12 @@ def unreadable_part(parts: Sequence[StoredArray]) -> str | None:
     return next((f"in {part.place}, {part.unreadable}" for part in parts if part.unreadable), None)
 
 
+def _units_contradict(parts: Sequence[StoredArray]) -> bool:
+    """Whether ``common_units`` would refuse ``parts``. It accepts others as they are, and so have stored jobs."""
+    counts = Counter(part.units for part in parts if part.units is not None)
+    return any(agreement(units, usual) is Agreement.DIFFERENT for usual, _ in counts.most_common(1) for units in counts)
+
+
 def common_units(parts: Sequence[StoredArray], argument: str) -> str | None:
     """Return the units that most parts state. Raises ArgumentError for a part whose units are known to differ."""
     counts = Counter(part.units for part in parts if part.units is not None)
@@ -116,32 +120,11 @@ def common_units(parts: Sequence[StoredArray], argument: str) -> str | None:
         return None
     first_by_units = {part.units: part for part in reversed(parts)}
     usual, *others = (units for units, _ in counts.most_common())
-    model = first_by_units[usual]
-    # Parts with another step or calendar go first: other origins alone would not have been refused.
-    for part in sorted((first_by_units[units] for units in others), key=lambda part: _has_scale_of(part, model)):
-        check_units(part.units, usual, f"{argument}, part {part.place}", model.place, _conversion_advice(part, model))
+    for units in others:
+        part = first_by_units[units]
+        model = first_by_units[usual]
+        check_units(units, usual, f"{argument}, part {part.place}", model.place, conversion_advice(part, model))
     return usual
-
-
-def _has_scale_of(part: StoredArray, model: StoredArray) -> bool:
-    return part.time_unit is not None and model.time_unit is not None and part.time_unit.has_scale_of(model.time_unit)
-
-
-def _conversion_advice(part: StoredArray, model: StoredArray) -> str:
-    """Return how to give ``part`` the units of ``model``."""
-    unit = part.time_unit
-    wanted = model.time_unit
-    if unit is None or wanted is None or not (unit.origin and wanted.origin):
-        return "Convert that part, or leave it out."
-    text, _, _ = str(model.units).partition(CALENDAR)
-    encoding = {part.short_name: {"units": text, "dtype": "float64"}}
-    if unit.calendar == wanted.calendar:
-        return f"Open that part with xarray, and save it again with encoding={encoding}."
-    calendar = "standard" if wanted.calendar == GREGORIAN else wanted.calendar
-    return (
-        f"Open that part with xarray, apply convert_calendar({calendar!r}, align_on='date'), and save it again with"
-        f" encoding={encoding}."
-    )
 
 
 def check_fit(array: StoredArray, argument: str) -> None:

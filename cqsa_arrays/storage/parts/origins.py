@@ -2,28 +2,61 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from fractions import Fraction
 
+from ...system.errors import ArgumentError
 from ..metadata.encoding import Encoding
-from ..metadata.times import TimeUnit
+from ..metadata.times import GREGORIAN, TimeUnit
+from ..metadata.unit_names import CALENDAR
 from ..stored_array import StoredArray
 
 # A larger shift would leave 64 bits no room for the times of the part.
 MAX_SHIFT = 2**62
 
 
-def shared_time_unit(parts: Sequence[StoredArray]) -> TimeUnit | None:
-    """Return the unit of the first of ``parts``, if all have dates in it but for their origins, which differ."""
+def shared_time_unit(parts: Sequence[StoredArray], argument: str) -> TimeUnit | None:
+    """Return the unit of the first of ``parts``, if all have dates that can be counted in it; else None.
+
+    Raises ArgumentError for a part whose step or calendar is not that of most.
+    """
     units = [part.time_unit for part in parts if part.time_unit is not None and part.time_unit.origin]
     if len(units) < len(parts):
         return None
-    first = units[0]
-    if not all(unit.has_scale_of(first) for unit in units):
-        return None
-    largest_shift = max(abs(_shift(unit, first)) for unit in units)
-    return first if 0 < largest_shift <= MAX_SHIFT else None
+    scales = [(unit.step_ns, unit.calendar) for unit in units]
+    [(usual, _)] = Counter(scales).most_common(1)
+    for part, scale in zip(parts, scales, strict=True):
+        if scale != usual:
+            raise _scale_error(part, parts[scales.index(usual)], argument)
+    largest_shift = max(abs(_shift(unit, units[0])) for unit in units)
+    return units[0] if largest_shift <= MAX_SHIFT else None
+
+
+def _scale_error(part: StoredArray, model: StoredArray, argument: str) -> ArgumentError:
+    found = f"the unit {part.units!r}"
+    expected = f"the step and calendar of {model.units!r}, as {model.place} has"
+    sentence = f"it has the unit {part.units!r}, but {model.place} has {model.units!r}. Only their origins may differ"
+    subject = f"{argument}, part {part.place}"
+    return ArgumentError(subject, found, expected, conversion_advice(part, model), sentence=sentence)
+
+
+def conversion_advice(part: StoredArray, model: StoredArray) -> str:
+    """Return how to give ``part`` the units of ``model``."""
+    unit = part.time_unit
+    wanted = model.time_unit
+    if unit is None or wanted is None or not (unit.origin and wanted.origin):
+        return "Convert that part, or leave it out."
+    text, _, _ = str(model.units).partition(CALENDAR)
+    encoding = {part.short_name: {"units": text, "dtype": "float64"}}
+    if unit.calendar == wanted.calendar:
+        return f"Open that part with xarray, and save it again with encoding={encoding}."
+    calendar = "standard" if wanted.calendar == GREGORIAN else wanted.calendar
+    return (
+        f"Open that part with xarray, apply convert_calendar({calendar!r}, align_on='date'), and save it again with"
+        f" encoding={encoding}."
+    )
 
 
 def counted_from(part: StoredArray, origin: TimeUnit | None) -> StoredArray:

@@ -177,3 +177,36 @@ def test_a_part_that_differs_from_another_only_in_its_calendar_is_refused():
         save(f"t-{number}", np.arange(2), units=f"days since 2024-03-0{day}", calendar=calendar)
     with pytest.raises(ArgumentError, match=r"part \S*t-2\.h5"):
         cqsa.open("t-*.h5:/x")
+
+
+def test_origins_that_earlier_releases_took_for_the_same_keep_their_values(caplog):
+    for day in (28, 29):
+        write(f"t-{day}.nc", [0], f"days since 2001-02-{day}", "360_day")
+    assert cqsa.open("t-*.nc:/time")[...].tolist() == [0, 0]
+    assert "assumed to be the same" in caplog.text
+
+
+def test_the_refusal_names_the_part_with_the_rarer_step():
+    for number, step in enumerate(["days", "hours", "hours"]):
+        write(f"t-{number}.nc", [0], f"{step} since 2024-01-0{number + 1}")
+    with pytest.raises(ArgumentError, match=r"part \S*t-0\.nc.*'units': 'hours since"):
+        cqsa.open("t-*.nc:/time")
+
+
+def test_ids_of_queries_and_keys_with_different_origins_get_a_warning(caplog):
+    write_months()
+    cqsa.segments("month-[12].nc:/time", TIME)
+    assert not caplog.text
+    cqsa.segments("month-[23].nc:/time", cqsa.open(TIME))
+    [warning] = caplog.messages
+    assert "equal ids are different times" in warning
+
+
+def test_a_copy_keeps_the_calendar():
+    for month in (2, 3):
+        write(f"t-{month}.nc", [0, 1], f"days since 2024-0{month}-01", "noleap")
+    assert main(["convert", "t-*.nc:/time", "-o", "copy.h5", "--dtype", "same"]) == 0
+    with h5py.File("copy.h5") as file:
+        time = file["time"]
+        dates = cftime.num2date(np.ravel(time), time.attrs["units"], time.attrs["calendar"])
+    assert list(dates) == [cftime.DatetimeNoLeap(2024, month, day) for month in (2, 3) for day in (1, 2)]
