@@ -17,7 +17,7 @@ from ..durable.status import call_status
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
 from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
-from ..engine.nan_sink import NanNotingSink
+from ..engine.nan_sink import NanNote
 from ..planner import Plan
 from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
@@ -115,8 +115,9 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
 def _run_plain(jobs: list[Job], request: Request, opened: ExitStack) -> dict[str, Any]:
     """Run a call that is not durable, and return its results where the caller expects them."""
     filled = filled_inputs(jobs)
-    results, may_have_nan = _run_jobs(jobs, opened)
-    if may_have_nan:
+    note = NanNote() if filled else None
+    results = _run_jobs(jobs, opened, note)
+    if note is not None and note.may_have_nan:
         explain_nan({name: results[name] for name in request.reduction.returns}, filled, jobs[0].inputs)
     explain_infinite_scores(results, jobs)
     if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
@@ -283,13 +284,13 @@ def _run_durable_share(jobs: list[Job], opened: ExitStack, share: Share, stop: S
     return ended, replace(plan, device=job.plan.device)
 
 
-def _run_jobs(jobs: list[Job], opened: ExitStack) -> tuple[dict[str, Any], bool]:
-    """Run the jobs of a call that is not durable. Return all their outputs, and whether these may have NaN."""
+def _run_jobs(jobs: list[Job], opened: ExitStack, note: NanNote | None) -> dict[str, Any]:
+    """Run the jobs of a call that is not durable, and return all their outputs. Only a single job uses ``note``."""
     with recorded(jobs[-1].request.options.trace), ExitStack() as stack:
         watch = ChangeWatch(stack)
         if len(jobs) == 1:
-            results, report = compute(jobs[0], watch)
-            return results, report.may_have_nan
+            results, _ = compute(jobs[0], watch, note)
+            return results
         for job in jobs:
             watch.add(job.inputs)
         opened.close()  # each pass opens its inputs again, and their caches must not count against the free space
@@ -297,7 +298,7 @@ def _run_jobs(jobs: list[Job], opened: ExitStack) -> tuple[dict[str, Any], bool]
         for target in disk_targets(jobs[-1].request.out):
             target.require_space()
         folder = _folder_of_passes(jobs, opened)
-        return _run_passes(jobs, folder, watch), True
+        return _run_passes(jobs, folder, watch)
 
 
 def _check_output_file(jobs: list[Job]) -> None:
@@ -353,11 +354,13 @@ def _run_pass(request: Request, watch: ChangeWatch, began: float) -> dict[str, A
     return results
 
 
-def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any], RunReport]:
+def compute(
+    job: Job, watch: ChangeWatch | None = None, note: NanNote | None = None
+) -> tuple[dict[str, Any], RunReport]:
     """Run the job. Return its outputs by name (new arrays, the caller's, or those of the new file) and a report.
 
     A file appears under its name only when it is complete. After an error, nothing of it is left. ``watch`` notices
-    changes of the inputs; the passes of a call share one.
+    changes of the inputs; the passes of a call share one. ``note`` learns whether rows on a disk have NaN.
     """
     with ExitStack() as stack:
         watch = watch or ChangeWatch(stack)
@@ -369,13 +372,13 @@ def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any],
         if scratch is not None:
             remove_abandoned(scratch)
         if disk_targets(job.request.out):
-            return _compute_targets(job, watch)
+            return _compute_targets(job, watch, note)
         if job.plan.problem.result.place == "file":
-            return _compute_file(job, watch)
+            return _compute_file(job, watch, note)
         return _compute_arrays(job, watch)
 
 
-def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
+def _compute_file(job: Job, watch: ChangeWatch, note: NanNote | None) -> tuple[dict[str, Any], RunReport]:
     request = job.request
     outputs = file_outputs(job)
     coordinates = file_coordinates(job, outputs)
@@ -389,7 +392,7 @@ def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRepo
         sync=request.options.sync,
     )
     with file:
-        report = execute(job, file)
+        report = execute(job, file, None, note)
         watch.check()
         file.finish()
     return stored_results(request.out, request.reduction, request.locking), report
@@ -404,7 +407,7 @@ def _file_attributes(job: Job, coordinates: Sequence[Variable]) -> dict[str, obj
     return attributes
 
 
-def _compute_targets(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
+def _compute_targets(job: Job, watch: ChangeWatch, note: NanNote | None) -> tuple[dict[str, Any], RunReport]:
     """Write the caller's arrays on disk: as rows are finished, or else from a temporary file at the end."""
     targets = disk_targets(job.request.out)
     wait_for_inputs(job)
@@ -418,13 +421,14 @@ def _compute_targets(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunR
             path = os.path.join(_scratch_folder(job, stack), "out.h5")
             as_rows = [replace(output, grid=None) for output in job.outputs]
             with OutputFile.create(path, as_rows, attributes={}, sync=False) as file:
-                report = execute(job, file)
+                report = execute(job, file, None, note)
                 watch.check()
                 file.finish()
             for target, output in zip(targets, job.outputs, strict=True):
                 copy_result(dataset_in(path, f"/{output.name}", locking=False, argument="out"), output, target, scratch)
         else:
-            report = execute(job, stack.enter_context(target_sink(targets, job.outputs, scratch)))
+            sink = stack.enter_context(target_sink(targets, job.outputs, scratch))
+            report = execute(job, sink, None, note)
             watch.check()
     return {output.name: target.array for output, target in zip(job.outputs, targets, strict=True)}, report
 
@@ -442,14 +446,14 @@ def _compute_arrays(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRe
     return results, report
 
 
-def execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
+def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None = None) -> RunReport:
     """Run the plan of ``job``, which is ready, and write its outputs to ``sink`` in the caller's order."""
     problem = job.plan.problem
     wait_for_inputs(job)
     missing = MissingRows.of(problem, job.inputs)
     row_sink = sink if missing is None or isinstance(sink, ArraySink) else BlankingSink(sink, missing)
-    if not isinstance(sink, ArraySink) and filled_inputs([job]):
-        row_sink = NanNotingSink(row_sink)
+    if note is not None:
+        row_sink = note.noting(row_sink)
     results = OutputResults.of_plan(job.plan, row_sink, accumulator)
     progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan
@@ -465,6 +469,4 @@ def execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
         missing.blank_arrays(sink)
     if problem.order is not None:
         problem.order.restore(sink)
-    if isinstance(row_sink, NanNotingSink):
-        return replace(report, may_have_nan=row_sink.has_nan)
     return report

@@ -40,7 +40,6 @@ class RunReport:
     state_moved_bytes: int
     computed_pairs: int = 0
     busy_s: float = 0.0
-    may_have_nan: bool = True  # False only if all rows were searched as they were written
 
     @property
     def rate(self) -> float:
