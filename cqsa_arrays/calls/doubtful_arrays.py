@@ -19,6 +19,7 @@ from ..storage.libraries.wrappers import nested_arrays
 from ..storage.metadata.conventions import library_of, zero_fill_attributes
 from ..storage.metadata.quantities import Agreement, agreement
 from ..storage.metadata.unit_names import split_origin
+from ..storage.opening.adapters import is_dataset
 from ..storage.opening.parameters import units_of
 from ..system.library_internals import dask_shuffles_on_disk, xarray_contents
 
@@ -84,12 +85,14 @@ def _may_have_zeros(values: Any) -> bool:
 
 def warn_of_other_origins(query_ids: Any, key_ids: Any) -> None:
     """Warn if ids in files are times that count from different origins, as two patterns of monthly files may."""
-    if not all(isinstance(ids, (str, os.PathLike, DiskArray)) for ids in (query_ids, key_ids)):
+    if not all(isinstance(ids, (str, os.PathLike, DiskArray)) or is_dataset(ids) for ids in (query_ids, key_ids)):
+        return
+    if isinstance(query_ids, str) and isinstance(key_ids, str) and query_ids == key_ids:
         return
     units = units_of(query_ids, "query_ids") + units_of(key_ids, "key_ids")
     date_units = [unit for unit in units if split_origin(str(unit))[1]]
     if len(date_units) == 2 and agreement(*date_units) is Agreement.DIFFERENT:
         logger.warning(
-            "query_ids has the unit %r, but key_ids has %r, so equal ids are different times. Count both from one"
-            " origin", *date_units,
-        )  # fmt: skip
+            "query_ids has the unit %r, but key_ids has %r, so equal ids are different times. Give both one unit",
+            *date_units,
+        )

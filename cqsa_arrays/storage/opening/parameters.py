@@ -34,6 +34,7 @@ from .inspection import array_names, opened, require_sources
 from .named import dataset as named_dataset
 from .named import refuse_parts
 from .references import parse_reference, resolve_reference
+from .signatures import is_hdf5
 
 
 def as_whole(value: Any, argument: str, allowed: Range, remedy: str) -> int:
@@ -181,6 +182,8 @@ def _stored_unit(reference: str, argument: str) -> Any:
     if indirect is not None:
         return indirect.stored.units
     path, name = resolve_reference(reference, argument)
+    if flat.raw.described(name) is not None and not is_hdf5(path):
+        return None
     if array_names(path) is None:
         with hdf5_dataset(path, name, argument) as dataset:
             return unit_of(dataset)

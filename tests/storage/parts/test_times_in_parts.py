@@ -200,6 +200,15 @@ def test_ids_of_queries_and_keys_with_different_origins_get_a_warning(caplog):
     cqsa.segments("month-[23].nc:/time", cqsa.open(TIME))
     [warning] = caplog.messages
     assert "equal ids are different times" in warning
+    with h5py.File("month-1.nc") as file:
+        cqsa.segments(file["time"], "month-2.nc:/time")
+    assert len(caplog.messages) == 2
+
+
+def test_ids_in_a_raw_file_have_no_unit():
+    np.arange(3, dtype="i8").tofile("ids.bin")
+    mask = cqsa.segments("ids.bin:3:int64", save("ids", np.arange(3), units="days since 2024-01-01"))
+    assert_close(cqsa.attention(*[np.eye(3)] * 3, mask=mask), np.eye(3))
 
 
 def test_a_copy_keeps_the_calendar():
