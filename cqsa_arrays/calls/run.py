@@ -17,7 +17,7 @@ from ..durable.status import call_status
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
 from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
-from ..engine.nan_sink import NanNote
+from ..engine.nan_sink import NanNote, NotingSink
 from ..planner import Plan
 from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
@@ -117,8 +117,9 @@ def _run_plain(jobs: list[Job], request: Request, opened: ExitStack) -> dict[str
     filled = filled_inputs(jobs)
     note = NanNote() if filled else None
     results = _run_jobs(jobs, opened, note)
-    if note is not None and note.may_have_nan:
-        explain_nan({name: results[name] for name in request.reduction.returns}, filled, jobs[0].inputs)
+    returned = {name: results[name] for name in request.reduction.returns}
+    if note is not None and not note.rules_out_nan(returned):
+        explain_nan(returned, filled, jobs[0].inputs)
     explain_infinite_scores(results, jobs)
     if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
         return _with_earlier_on_gpu(request, jobs, results)
@@ -267,19 +268,24 @@ def _run_durable(
     jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None, *, explains_nan: bool
 ) -> tuple[Ended, Plan]:
     filled = filled_inputs(jobs) if explains_nan else []
-    ended, plan = _run_durable_share(jobs, opened, share, stop)
+    note = NanNote() if filled else None
+    ended, plan = _run_durable_share(jobs, opened, share, stop, note)
     request = jobs[-1].request
-    if filled and not is_unfinished(request.out):
-        explain_nan(stored_results(request.out, request.reduction, request.locking), filled, jobs[0].inputs)
+    if note is not None and not is_unfinished(request.out):
+        results = stored_results(request.out, request.reduction, request.locking)
+        if not note.rules_out_nan(results):
+            explain_nan(results, filled, jobs[0].inputs)
     return ended, plan
 
 
-def _run_durable_share(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
+def _run_durable_share(
+    jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None, note: NanNote | None
+) -> tuple[Ended, Plan]:
     if len(jobs) > 1:  # several passes need a record of the call, besides the record of each job
         opened.close()
         return run_durable_passes(jobs, share, stop)
     [job] = jobs
-    ended = run_share(job, share, stop)
+    ended = run_share(job, share, stop, note=note)
     plan = ended.plan or job.plan
     return ended, replace(plan, device=job.plan.device)
 
@@ -453,7 +459,7 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
     missing = MissingRows.of(problem, job.inputs)
     row_sink = sink if missing is None or isinstance(sink, ArraySink) else BlankingSink(sink, missing)
     if note is not None:
-        row_sink = note.noting(row_sink)
+        row_sink = NotingSink(row_sink, note)
     results = OutputResults.of_plan(job.plan, row_sink, accumulator)
     progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from ..engine import OutputResults
 from ..engine.missing_rows import BlankingSink, MissingRows
+from ..engine.nan_sink import NotingSink
 from ..planner import Plan
 from ..storage import OutputFile, RawFile, Sink
 from ..system.errors import StorageError
@@ -112,6 +113,8 @@ class OpenJob:
         missing = MissingRows.of(self.plan.problem, self.setup.inputs)
         if missing is not None:
             sink = BlankingSink(sink, missing)
+        if self.setup.note is not None:
+            sink = NotingSink(sink, self.setup.note)
         return OutputResults.of_plan(self.plan, sink)
 
     def committed_output(self, records: list[LaneRecord]) -> CommittedOutput:

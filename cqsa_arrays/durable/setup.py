@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from ..engine import Inputs, Progress
+from ..engine.nan_sink import NanNote
 from ..planner import Plan
 from ..scoring.masking.base import Mask
 from ..storage import Layout, Output, OutputFile, check_target
@@ -93,6 +94,8 @@ class Setup:
         The time limit that the default hash of a new job must respect.
     held_values_hash
         The hash of the plain values that the caller's function holds, which a new job records.
+    note
+        Receives the rows that this process writes, if the caller looks for NaN.
     """
 
     out: str
@@ -116,6 +119,7 @@ class Setup:
     has_fixed_interval: bool = False
     hash_limit_s: float | None = None
     held_values_hash: str = ""
+    note: NanNote | None = None
 
     @property
     def name(self) -> str:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import math
+import threading
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,27 +18,36 @@ from ..storage import Sink
 SCAN_ELEMENTS = 1 << 16
 
 
-@dataclass(slots=True)
 class NanNote:
-    """Whether the result of a run ``may_have_nan``. It may, unless all its rows have passed a ``noting`` sink."""
+    """Counts the elements of each output that this process has written, and notes NaN. Any thread may use it."""
 
-    may_have_nan: bool = True
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+        self._has_nan = False
+        self._lock = threading.Lock()
 
-    def noting(self, sink: Sink) -> Sink:
-        """Return the sink for all rows of the run, which passes them on to ``sink``."""
-        self.may_have_nan = False
-        return _NotingSink(sink, self)
+    def add(self, name: str, block: np.ndarray) -> None:
+        flags: Any = ["external_loop", "buffered", "zerosize_ok"]
+        pieces: Any = np.nditer(block, flags, buffersize=SCAN_ELEMENTS)
+        with np.errstate(invalid="ignore"):  # signaling NaN
+            has_nan = any(np.isnan(piece).any() for piece in pieces)
+        with self._lock:
+            self._has_nan |= has_nan
+            self._counts[name] += block.size
+
+    def rules_out_nan(self, results: Mapping[str, Any]) -> bool:
+        """Whether it has seen all elements of the ``results``, and no NaN. Another run may have written some."""
+        is_complete = all(self._counts[name] == math.prod(result.shape) for name, result in results.items())
+        return is_complete and not self._has_nan
 
 
 @dataclass(frozen=True, slots=True)
-class _NotingSink:
+class NotingSink:
+    """A Sink that adds each block to a ``note``, and passes it on to ``sink``."""
+
     sink: Sink
     note: NanNote
 
     def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        flags: Any = ["external_loop", "buffered", "zerosize_ok"]
-        pieces: Any = np.nditer(block, flags, buffersize=SCAN_ELEMENTS)
-        with np.errstate(invalid="ignore"):  # signaling NaN
-            if any(np.isnan(piece).any() for piece in pieces):
-                self.note.may_have_nan = True
+        self.note.add(name, block)
         self.sink.write(name, batch, heads, tokens, block)

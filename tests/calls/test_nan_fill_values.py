@@ -15,7 +15,9 @@ from support.ray_stand_in import Ray
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import missing_values
+from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.distributed import attend
+from cqsa_arrays.durable import Share
 from cqsa_arrays.storage.dtypes import BFLOAT16
 
 X = np.random.default_rng(0).standard_normal((40, 3))
@@ -202,15 +204,29 @@ def test_the_result_of_a_layer_is_not_searched(monkeypatch):
     assert np.flatnonzero(np.isnan(out).any(axis=1)).tolist() == [17]
 
 
-@pytest.mark.parametrize("out", ["out.h5", "out.zarr", "target"])
+@pytest.mark.parametrize(
+    ("out", "durable"),
+    [("out.h5", False), ("out.zarr", False), ("target", False), ("out.h5", True), ("out.zarr", True)],
+)
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
-def test_a_result_on_disk_is_read_again_only_if_nan_was_written(out, dtype, monkeypatch, caplog):
+def test_a_result_on_disk_is_read_again_only_if_nan_was_written(out, durable, dtype, monkeypatch, caplog):
     def attend_to(values):
         target = zarr.create_array({}, shape=X.shape, dtype=dtype) if out == "target" else out
-        options = cqsa.Options(overwrite=out != "target", chunks=3)
+        options = cqsa.Options(overwrite=out != "target", durable=durable, chunks=3)
         cqsa.attention(X, X, write("x.nc", values), mask=cqsa.window(0, 0), dtype=dtype, out=target, options=options)
 
     attend_to(with_gap(X, (39, 2)))
     assert "NaN in token 39" in caplog.text
     monkeypatch.setattr(missing_values, "_has_nan", None)
     attend_to(X)
+
+
+@pytest.mark.parametrize("token", [0, 39])
+def test_nan_that_an_earlier_run_has_written_is_explained(token, caplog):
+    inputs = X, X, write("x.nc", with_gap(X, token))
+    options = cqsa.Options(durable=True, lanes=2, cover="rectangular")
+    keywords = {"mask": cqsa.window(0, 0), "out": "out.h5", "options": options}
+    work_on(cqsa.attention.request(*inputs, **keywords), Share(most_lanes=1, finishes=False))
+    assert not caplog.text
+    cqsa.attention(*inputs, **keywords)
+    assert f"NaN in token {token}" in caplog.text

@@ -18,6 +18,7 @@ from ...durable.setup import BEGIN
 from ...durable.status import needs_its_call
 from ...durable.temporary import remove_abandoned
 from ...engine import Progress, RunReport, make_ready, progress_of_call
+from ...engine.nan_sink import NanNote
 from ...planner import Plan
 from ...planner.reduction import Reduction
 from ...scoring.attention import Attention
@@ -64,8 +65,10 @@ def require_ended(out: str, ended: Ended) -> None:
         raise JobBusyError(f"{out}: this process has done its share; {others}. The last process finishes the file")
 
 
-def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesRecord | None = None) -> Ended:
-    """Compute a share of a durable job, which may be a pass of a ``call``.
+def run_share(
+    job: Job, share: Share, stop: Stop | None = None, call: PassesRecord | None = None, note: NanNote | None = None
+) -> Ended:
+    """Compute a share of a durable job, which may be a pass of a ``call``. Its rows are added to ``note``.
 
     After an error, the job keeps its committed progress. It commits and raises JobStopped when ``stop`` asks for it, or
     when one of its signals arrives; see ``supervised``.
@@ -82,7 +85,7 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesReco
         wait_for_inputs(job)
         with stopped_by(stop.signals, stop):
             copy_lazy_grids(job, stop.check)
-            setup = replace(setup_of(job, stop, call), share=share, hash_limit_s=hash_limit_s(share, stop))
+            setup = replace(setup_of(job, stop, call), share=share, hash_limit_s=hash_limit_s(share, stop), note=note)
             if len(job.gpus) < 2:
                 ended = durable.run_durable(setup, stop)
             else:  # each GPU works on the job in its own thread, like a worker
