@@ -127,6 +127,10 @@ def many_files() -> str:
         found = find("parts", input=name)
         baseline = f"one contiguous file ({duration(found['one file, s'])})"
         rows.append(Row("parts", label, baseline, speed(1 / found["ratio"])))
+    one_file, parts = (finished_job("weighted_parts", output) for output in ("one.h5", "parts.h5"))
+    label = "Window of 128 over 64 uncached files with weights and flags, killed and resumed"
+    baseline = f"both vectors in one file ({duration(one_file.seconds)})"
+    rows.append(Row("weighted_parts", label, baseline, speed(one_file.seconds / parts.seconds)))
     return table(BESIDE_ITSELF, rows)
 
 
