@@ -24,8 +24,9 @@ X = np.random.default_rng(0).standard_normal((40, 3))
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
+def folder(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
+    caplog.set_level("WARNING", "cqsa_arrays")  # an earlier command may have enabled notices of compiling
 
 
 def with_gap(values, index):

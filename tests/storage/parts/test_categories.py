@@ -23,8 +23,9 @@ PATTERN = "s?.h5ad:/obs/donor/codes"
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
+def folder(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
+    caplog.set_level("WARNING", "cqsa_arrays")  # an earlier command may have enabled notices of compiling
 
 
 def write(path, donors, zarr_format=2):
@@ -34,6 +35,7 @@ def write(path, donors, zarr_format=2):
         with h5py.File(path, "w") as file:
             anndata.io.write_elem(file.create_group("obs"), "donor", column)
         return f"{path}:/obs/donor/codes"
+    pytest.importorskip("zarr.core.dtype", reason="anndata needs zarr 3.1 to write strings")
     store = path.removesuffix(".zip")
     anndata.io.write_elem(zarr.open_group(store, zarr_format=zarr_format).create_group("obs"), "donor", column)
     if path.endswith(".zip"):

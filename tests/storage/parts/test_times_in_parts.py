@@ -28,8 +28,9 @@ CALENDARS = ("standard", "proleptic_gregorian", "noleap", "360_day", "julian")
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path, monkeypatch):
+def folder(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
+    caplog.set_level("WARNING", "cqsa_arrays")  # an earlier command may have enabled notices of compiling
 
 
 def write_months():
