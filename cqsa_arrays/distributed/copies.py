@@ -19,7 +19,7 @@ from ..storage import check_target, read_whole
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
-from ..storage.libraries.dask_arrays import computed_in_caller, computing_with
+from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, with_kept_locks
 from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
 from ..storage.metadata.conventions import library_of, missing_marks
 from ..storage.metadata.dimensions import is_file_name, pandas_index
@@ -163,7 +163,7 @@ def _copy(
         meta = np.empty((0,) * lazy.ndim, bool)
         task_name = f"cqsa-copy-{secrets.token_hex(16)}"
         block_differs = lazy.map_blocks(write, chunks=(1,) * lazy.ndim, meta=meta, dtype=bool, name=task_name)
-        if compute(block_differs.any()):
+        if compute(with_kept_locks(block_differs.any())):
             # Raise before the old copy is lost, if an existing output may not be replaced.
             check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
             shutil.rmtree(store, ignore_errors=True)

@@ -9,6 +9,7 @@ have no public way to them that never loads or copies the array.
 
 from __future__ import annotations
 
+import copy
 import itertools
 import logging
 import math
@@ -268,6 +269,45 @@ def dask_shuffles_on_disk(array: Any) -> bool:
             if isinstance(name, str) and name.startswith(_DASK_DISK_SHUFFLE):
                 return True
     return False
+
+
+def dask_with_kept_locks(array: Any) -> Any:
+    """Return a Dask array like ``array``, whose reads take the lock that ``from_array`` got; itself if it has none.
+
+    ``from_array`` passes that lock by keyword. Where Dask joins a read with a slice, it keeps only positional ones.
+    """
+    layers = _dask_layers(array)
+    reads = {name: _dask_positional_read(layer) for name, layer in layers.items() if _is_locked_dask_read(layer)}
+    if not reads:
+        return array
+    graph = type(array.dask)({**layers, **reads}, array.dask.dependencies)
+    rebuild, arguments = array.__dask_postpersist__()
+    return rebuild(graph, *arguments)
+
+
+def _is_locked_dask_read(layer: Any) -> bool:
+    """Whether ``layer`` is that of ``from_array`` with a lock. False before Dask 2025.1, which does not drop it."""
+    task: Any = getattr(layer, "task", None)
+    if not getattr(task, "data_producer", False):  # Dask's mark of a task that reads a source
+        return False
+    return task.kwargs.keys() == {"asarray", "lock"} and task.func in _dask_getters() and bool(task.kwargs["lock"])
+
+
+@cache
+def _dask_getters() -> tuple[Callable[..., Any], ...]:
+    from dask.array.core import getter, getter_inline, getter_nofancy
+
+    return getter, getter_inline, getter_nofancy
+
+
+def _dask_positional_read(layer: Any) -> Any:
+    """Return a copy of such a layer, whose task has no keywords."""
+    task = layer.task
+    arguments = (*task.args, task.kwargs["asarray"], task.kwargs["lock"])
+    read = copy.copy(layer)
+    read.task = type(task)(task.key, task.func, *arguments, _data_producer=task.data_producer)
+    vars(read).pop("_cached_dict", None)  # the tasks that were made of the old one
+    return read
 
 
 def dask_scheduler(collection: Any) -> Any:

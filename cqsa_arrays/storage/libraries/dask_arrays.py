@@ -11,6 +11,7 @@ from ...system.library_internals import (
     dask_has_futures,
     dask_has_worker_here,
     dask_scheduler,
+    dask_with_kept_locks,
     holds_h5py_lock,
     xarray_contents,
 )
@@ -33,6 +34,7 @@ def loaded(array: Any) -> Any:
 
 def computed(collection: Any) -> Any:
     """Return ``collection.compute()``. Under h5py's lock, the caller does the work of this process's other threads."""
+    collection = with_kept_locks(collection)
     compute = _COMPUTE.get()
     if compute is not None:
         return compute(collection)
@@ -40,6 +42,22 @@ def computed(collection: Any) -> Any:
         note_lost_threads()
         return computed_in_caller(collection)
     return collection.compute()
+
+
+def with_kept_locks(collection: Any) -> Any:
+    """Return ``collection`` with a graph that takes the locks of ``from_array``, which Dask would drop from slices.
+
+    Without its lock, a variable of netCDF4 is read by several threads at once, and its library crashes.
+    """
+    lazy = dask_array_in(collection)
+    if lazy is None:
+        return collection
+    locked = dask_with_kept_locks(lazy)
+    if locked is lazy:
+        return collection
+    if lazy is collection:
+        return locked
+    return collection.copy(deep=False, data=locked)  # of xarray
 
 
 @contextmanager

@@ -45,7 +45,7 @@ from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
 from ..source import Source
 from .backing import backing_arrays
 from .chunk_shapes import chunks_of, only_divides, stored_chunks_of
-from .dask_arrays import computed
+from .dask_arrays import computed, with_kept_locks
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
 from .netcdf_cache import input_cache
@@ -419,7 +419,8 @@ class SlicedInput(Source):
     @lazy_attribute
     def _array(self) -> Any:
         """The array with NumPy's slicing."""
-        return transposed_selection(self.array) or sliceable(_without_labels(self.array), self._label)
+        array = with_kept_locks(_without_labels(self.array))  # here once, so that no slice has to change its graph
+        return transposed_selection(self.array) or sliceable(array, self._label)
 
     def _describe(self) -> str:
         how = "" if self.chunks is None else f" in chunks of {' x '.join(map(str, self.chunks))}"
