@@ -13,9 +13,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import Sink
-
-# The flags of this many elements need no room in a budget.
-SCAN_ELEMENTS = 1 << 16
+from ..storage.scanning import flat_pieces
 
 
 class NanNote:
@@ -27,10 +25,8 @@ class NanNote:
         self._lock = threading.Lock()
 
     def add(self, name: str, block: np.ndarray) -> None:
-        flags: Any = ["external_loop", "buffered", "zerosize_ok"]
-        pieces: Any = np.nditer(block, flags, buffersize=SCAN_ELEMENTS)
         with np.errstate(invalid="ignore"):  # signaling NaN
-            has_nan = any(np.isnan(piece).any() for piece in pieces)
+            has_nan = any(np.isnan(piece).any() for piece in flat_pieces(block))
         with self._lock:
             self._has_nan |= has_nan
             self._counts[name] += block.size

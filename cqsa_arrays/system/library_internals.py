@@ -274,7 +274,7 @@ def dask_shuffles_on_disk(array: Any) -> bool:
 def dask_with_kept_locks(array: Any) -> Any:
     """Return a Dask array like ``array``, whose reads take the lock that ``from_array`` got; itself if it has none.
 
-    ``from_array`` passes that lock by keyword. Where Dask joins a read with a slice, it keeps only positional ones.
+    ``from_array`` passes that lock by keyword, and Dask drops keywords when it joins a read with a slice.
     """
     layers = _dask_layers(array)
     reads = {name: _dask_positional_read(layer) for name, layer in layers.items() if _is_locked_dask_read(layer)}

@@ -57,7 +57,7 @@ def with_kept_locks(collection: Any) -> Any:
         return collection
     if lazy is collection:
         return locked
-    return collection.copy(deep=False, data=locked)  # of xarray
+    return collection.copy(deep=False, data=locked)  # xarray wraps it
 
 
 @contextmanager

@@ -15,6 +15,7 @@ import numpy as np
 from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
 from ...system.pickles import defaults_for_new_fields
+from ..scanning import flat_pieces
 from .conventions import (
     CF_SCALING,
     FILLS,
@@ -41,7 +42,6 @@ STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
 _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
 _INT64 = np.dtype("int64")
-_SCAN_ELEMENTS = 1 << 16
 
 UnappliedType = Literal["booleans", "logical", "signed"]
 """What an attribute says of integers that are read as they are stored: dtype = "bool", MATLAB_class = "logical", or
@@ -175,8 +175,7 @@ class Encoding:
 
     def has_missing(self, stored: np.ndarray) -> bool:
         """Whether any of these ``stored`` elements is missing. Takes little memory, however many they are."""
-        flags: Any = ["external_loop", "buffered", "zerosize_ok"]
-        pieces: Any = np.nditer(self.numbers(stored), flags, buffersize=_SCAN_ELEMENTS)
+        pieces = flat_pieces(self.numbers(stored))
         return any((piece == fill.number).any() for piece in pieces for fill in self.fills)
 
     def decoded(self, stored: np.ndarray, label: str) -> np.ndarray:
