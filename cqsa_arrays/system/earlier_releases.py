@@ -1,4 +1,4 @@
-"""What earlier releases did differently, so that their jobs continue and their outputs verify as they began.
+"""What earlier releases did differently. Their jobs continue and their outputs verify, unless they misread an input.
 
 Only this module compares the version of a job with that of a release. ``docs/design/durability.md`` says how to add a
 quirk.
@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Mapping
 from dataclasses import asdict, dataclass
+
+from .errors import START_OVER, StorageError
 
 # A version, the attribute "creator" of an output, or its attribute "versions", whose first entry began it.
 _RELEASE = re.compile(r'(?:cqsa_arrays |\[")?(\d{1,9})\.(\d{1,9})\.')
@@ -46,6 +48,8 @@ class Quirks:
     """It stored the masks beside a window in a grid like any others, not in the forms of the diagonal kernel."""
     leaves_bounds_unmarked: bool = False
     """Its outputs do not mark cell bounds and grid mappings as coordinates."""
+    is_before_0_11: bool = False
+    """It accepted inputs that are now refused, and read some as they are no longer read."""
 
     @classmethod
     def of_version(cls, version: str) -> Quirks:
@@ -67,6 +71,7 @@ class Quirks:
             miscopies_coordinates=release == (0, 7),
             has_general_masks_beside_grids=release < (0, 8),
             leaves_bounds_unmarked=release == (0, 8),
+            is_before_0_11=release < (0, 11),
         )
 
     @classmethod
@@ -96,3 +101,8 @@ class Quirks:
 
 
 NO_QUIRKS = Quirks()
+
+
+def misread_job_error(out: str, fault: str) -> StorageError:
+    """Return the error for the unfinished job of ``out``, which has misread an input as ``fault`` says."""
+    return StorageError(f"an earlier release began {out} with a reading that is wrong: {fault}. ", START_OVER)
