@@ -1,10 +1,19 @@
-"""Refuse flags that a file stores as an enum or a bit field, unless they are the mask. They are read as integers."""
+"""Refuse integers that stand for something else: flags, unless they are the mask, and numbers with another sign."""
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from ..system.errors import ArgumentError
 from .inputs import MASKS
+from .metadata.encoding import UnappliedType
 from .stored_array import JOINED, StoredArray
+
+BOOLEAN_MARKS: dict[UnappliedType, str] = {
+    "booleans": "attribute dtype = 'bool'",
+    "logical": "attribute MATLAB_class = 'logical'",
+    "enum": "an enum of false and true",
+}
 
 
 def refuse_flags(stored: StoredArray, argument: str) -> None:
@@ -25,6 +34,28 @@ def refuse_boolean_parts(bias: StoredArray) -> None:
             sentence = f"the part {part.place} has booleans, but other parts have numbers"
             remedy = "If all are flags, pass it as the mask."
             raise ArgumentError("bias", f"booleans in the part {part.place}", "numbers", remedy, sentence=sentence)
+
+
+def refuse_added_booleans(types: Container[UnappliedType | None]) -> None:
+    """Raise ArgumentError for booleans that would be added to the scores as 0 and 1, while others hide keys."""
+    for kind, mark in BOOLEAN_MARKS.items():
+        if kind in types:
+            found = f"booleans that are stored as integers ({mark})"
+            sentence = f"it holds {found}, which would be added to the scores as 0 and 1"
+            remedy = "To hide the keys where it is false, pass it as the mask."
+            raise ArgumentError("bias", found, "numbers to add to the scores", remedy, sentence=sentence)
+
+
+def refuse_lost_sign(types: Container[UnappliedType | None], argument: str) -> None:
+    """Raise ArgumentError for integers that are signed for xarray, but unsigned for netCDF4."""
+    if "signed" in types:
+        found = "unsigned integers with the attribute _Unsigned = 'false'"
+        sentence = f"it has {found}, which xarray reads as signed, and netCDF4 as unsigned"
+        remedy = (
+            "If they are signed, open the file with xarray, and pass its variable (for a command, save that with"
+            " np.save). If not, delete the attribute."
+        )
+        raise ArgumentError(argument, found, "integers with one meaning", remedy, sentence=sentence)
 
 
 def flags_error(label: str, argument: str) -> ArgumentError:

@@ -19,6 +19,7 @@ from ..libraries.dataset_storage import has_external_files, has_variable_length,
 from ..metadata.conventions import (
     describe_encoding,
     layout_advice,
+    names_bfloat16,
     nan_fill_of,
     refuse_decoded_values,
     refuse_empty_matlab_array,
@@ -163,7 +164,7 @@ def check_view(dataset: h5py.Dataset, argument: str) -> None:
     with storage_errors(location):
         refuse_placeholder(dataset, argument)
         refuse_decoded_values(dataset, location, argument)
-        if dataset.dtype.kind in "iu" and _is_text(dataset.attrs.get("dtype"), "bfloat16"):
+        if dataset.dtype.kind in "iu" and names_bfloat16(dataset.attrs.get("dtype")):
             found = f"a view of {location}, whose integers an attribute marks as bfloat16"
             sentence = f"this is a view of {location}, which would give integers in place of its bfloat16 numbers"
             remedy = "Pass the dataset itself."
@@ -200,7 +201,7 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     kind = stored.get_class()
     size = stored.get_size()
     dtype_attribute = dataset.attrs.get("dtype") if size == 2 and kind in (h5t.INTEGER, h5t.OPAQUE) else None
-    is_bfloat16_bits = kind == h5t.INTEGER and _is_text(dtype_attribute, "bfloat16")
+    is_bfloat16_bits = kind == h5t.INTEGER and names_bfloat16(dtype_attribute)
     is_hdf5_bfloat16 = (  # 127 is the bias of its exponent
         kind == h5t.FLOAT and size == 2 and stored.get_fields() == _BFLOAT16_FIELDS and stored.get_ebias() == 127
     )
@@ -276,7 +277,7 @@ def _check_opaque(stored: h5t.TypeOpaqueID, attribute: object, name: str, argume
     """Raise ArgumentError unless these opaque values are bfloat16. ``attribute`` is the dataset's attribute dtype."""
     tag = stored.get_tag()
     size = stored.get_size()
-    if size == 2 and (_is_text(attribute, "bfloat16") or (attribute is None and tag.lower() in (b"", b"bfloat16"))):
+    if size == 2 and (names_bfloat16(attribute) or (attribute is None and tag.lower() in (b"", b"bfloat16"))):
         return
     found = f"opaque values of {size} bytes in {name}, tagged {shown(tag)}"
     if attribute is not None:

@@ -10,6 +10,7 @@ import numpy as np
 from ...system.library_internals import xarray_contents
 from ..dtypes import SUPPORTED, element_dtype
 from ..layout import Layout, parse_layout
+from ..metadata.conventions import is_read_by_xarray
 from ..metadata.encoding import encoding_of
 from .backing import backing_arrays
 from .host import HostSource, is_mapped
@@ -41,8 +42,9 @@ def labelled_values(array: Any, argument: str) -> LabelledValues | None:
         originals = [values]
     if values is None or not originals or any(map(is_mapped, originals)):
         return None
-    if array.attrs and encoding_of(array, values.dtype, argument) is not None:  # only slices are decoded
-        return None
+    may_be_encoded = array.attrs or is_read_by_xarray(array)
+    if may_be_encoded and encoding_of(array, values.dtype, argument, elements=values) is not None:
+        return None  # only slices are decoded
     element_dtype(values.dtype, argument)
     return LabelledValues(values, originals)
 

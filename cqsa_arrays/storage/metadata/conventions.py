@@ -7,8 +7,8 @@ the axes in reverse order. Ignoring this would silently give wrong results, so e
 from __future__ import annotations
 
 import base64
-import logging
 import posixpath
+import re
 import struct
 import sys
 from collections.abc import Mapping
@@ -29,8 +29,6 @@ from .netcdf import DEFAULT_FILLS, prefilled_default
 if TYPE_CHECKING:
     import h5py
 
-logger = logging.getLogger("cqsa_arrays")
-
 _VALUE_ATTRIBUTES = {
     "scalefactor", "addoffset", "fillvalue", "missingvalue", "validmin", "validmax", "validrange", "unsigned",
 }  # fmt: skip
@@ -40,6 +38,8 @@ underscores."""
 FILLS = ("fillvalue", "missingvalue")
 _LIMITS = ("validmin", "validmax", "validrange")
 MARKS = (*FILLS, *_LIMITS)  # these only mark elements as missing
+NO_DATA = ("nodata", "nodatavalue")
+"""The fill value of a raster, as odc-stac and GDAL name it. Neither xarray nor netCDF4 applies it."""
 
 CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
 _CF_MISSING = ("_FillValue", "missing_value")
@@ -65,6 +65,8 @@ _NULLABLE_COLUMNS = {
     "nullable-boolean": "to_numpy(bool, na_value=False)",
     "nullable-string-array": "factorize()[0]",
 }
+# The text of the type in any library, such as "torch.bfloat16".
+_BFLOAT16 = re.compile(r"\b(bfloat16|bf16)\b", re.IGNORECASE)
 
 SHOWN_CHARACTERS = 40
 
@@ -202,10 +204,36 @@ def _is_of_hdf_eos(array: Any) -> bool:
 
 def is_mark(name: str, value: Any) -> bool:
     """Whether this attribute only marks elements as missing, and holds numbers."""
+    return normalize(name) in MARKS and _holds_numbers(value)
+
+
+def _holds_numbers(value: Any) -> bool:
     try:
-        return normalize(name) in MARKS and np.asarray(value, np.float64).size > 0
+        return np.asarray(value, np.float64).size > 0
     except (TypeError, ValueError):
         return False
+
+
+def no_data_attributes(array: Any) -> dict[str, Any]:
+    """Return the attributes of ``array`` that are one of ``NO_DATA``, and hold other numbers than NaN."""
+    attributes = {} if is_hdf5_text(array) else attributes_of(array)
+    names = [name for name in attributes if normalize(name) in NO_DATA]
+    stated = {name: attributes[name] for name in names if _holds_numbers(attributes[name])}
+    return {name: value for name, value in stated.items() if not np.isnan(np.asarray(value, np.float64)).all()}
+
+
+def names_bfloat16(attribute: object) -> bool:
+    """Whether an attribute ``dtype`` says that 16-bit elements are the bits of bfloat16.
+
+    >>> names_bfloat16("torch.bfloat16"), names_bfloat16("float16")
+    (True, False)
+    """
+    return attribute is not None and _BFLOAT16.search(shown(attribute)) is not None
+
+
+def is_read_by_xarray(array: Any) -> bool:
+    """Whether ``array`` is a variable that xarray has read from a file. Arithmetic drops its ``encoding``."""
+    return library_of(array) == "xarray" and "dtype" in getattr(array, "encoding", ())
 
 
 def has_zero_fill(array: Any) -> bool:
@@ -214,24 +242,20 @@ def has_zero_fill(array: Any) -> bool:
 
 
 def check_zero_fill(array: Any, argument: str) -> None:
-    """Report a Zarr 2 array whose zeros xarray takes for missing, though 0 is also Zarr's default fill value.
-
-    Raises ArgumentError for integers, where 0 often means "no data". Floats only get a warning: releases accepted them.
-    """
+    """Raise ArgumentError for a Zarr 2 array whose zeros xarray takes for missing. 0 is also Zarr's default."""
     if not has_zero_fill(array):
         return
     found = "a Zarr array with fill_value = 0, which xarray reads as _FillValue"
     remedy = "Pass the variable that xarray opens if zeros are missing, and that variable.fillna(0) if they are data."
-    if array.dtype.kind in "iu":
-        sentence = f"it is {found}, so its zeros may be data or missing values"
-        raise ArgumentError(argument, found, "zeros with one meaning", remedy, sentence=sentence)
-    logger.warning("%s is %s; its zeros are used as data. %s", argument, found, remedy)
+    sentence = f"it is {found}, so its zeros may be data or missing values"
+    raise ArgumentError(argument, found, "zeros with one meaning", remedy, sentence=sentence)
 
 
 def zero_fill_attributes(array: Any) -> list[str]:
     """Return the names of the unapplied attributes of ``array`` that mark its zeros as missing."""
     fills = {name: value for name, value in unapplied_attributes(array).items() if normalize(name) in FILLS}
-    return [name for name, value in fills.items() if is_mark(name, value) and 0 in np.asarray(value, np.float64)]
+    fills |= no_data_attributes(array)
+    return [name for name, value in fills.items() if _holds_numbers(value) and 0 in np.asarray(value, np.float64)]
 
 
 def refuse_attributes(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
@@ -270,7 +294,10 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
     attributes = stated_attributes(array)
     # xarray removes the attributes that it has applied, and leaves valid ranges in the stored units.
     if library == "xarray":
-        attributes = {name: array.attrs[name] for name in CF_SCALING + _CF_MISSING if name in array.attrs}
+        names = CF_SCALING + _CF_MISSING
+        if is_read_by_xarray(array):  # it does not know other spellings, which a caller's arithmetic may have applied
+            names += tuple(name for name in array.attrs if normalize(name) not in _LIMITS)
+        attributes = {name: array.attrs[name] for name in names if name in array.attrs}
     elif library == "netCDF4":
         first = joined_variables(array)[0]
         unapplied: list[str] = []
@@ -295,7 +322,7 @@ def nan_fill_of(array: Any, dtype: np.dtype) -> str:
     owner = owner_of_attributes(array)
     attributes = stated_attributes(owner) if library_of(owner) == "zarr" else attributes_of(owner)
     for name in attributes:
-        if normalize(name) in FILLS:
+        if normalize(name) in FILLS + NO_DATA and attributes[name] is not None:
             with suppress(TypeError, ValueError, OverflowError):  # no float
                 if np.isnan(np.asarray(attributes[name], np.float64)).any():
                     return str(name)
@@ -336,7 +363,7 @@ def changes_values(attribute: str) -> bool:
 def changes_meaning(attribute: str) -> bool:
     """Whether an attribute of this name may decide how the elements or axes of an HDF5 dataset are read."""
     name = normalize(attribute)
-    others = ("layout", "dtype", "units", "calendar", *_OTHER_PACKING)
+    others = ("layout", "dtype", "units", "calendar", *NO_DATA, *_OTHER_PACKING)
     return name in _VALUE_ATTRIBUTES or name in others or name.startswith("matlab")
 
 

@@ -19,11 +19,15 @@ from ..scanning import flat_pieces
 from .conventions import (
     CF_SCALING,
     FILLS,
+    NO_DATA,
     attributes_of,
     dataset_behind,
     has_zero_fill,
     is_mark,
+    is_read_by_xarray,
     library_of,
+    missing_marks,
+    no_data_attributes,
     normalize,
     owner_of_attributes,
     refuse_attributes,
@@ -32,7 +36,7 @@ from .conventions import (
     stated_attributes,
     unapplied_attributes,
 )
-from .netcdf import DEFAULT_FILLS, default_fill, prefilled_default
+from .netcdf import DEFAULT_FILLS, default_fill, is_short, is_variable, may_have_default_fill, prefilled_default
 from .times import NOT_A_TIME, may_be_xarray_time
 
 DEFAULT_FILL = "netCDF's default _FillValue"
@@ -42,10 +46,12 @@ STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
 _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
 _INT64 = np.dtype("int64")
+_BOOL = np.dtype(bool)
+_BYTE = np.dtype("int8")
 
-UnappliedType = Literal["booleans", "logical", "signed"]
-"""What an attribute says of integers that are read as they are stored: dtype = "bool", MATLAB_class = "logical", or
-_Unsigned = "false"."""
+UnappliedType = Literal["booleans", "logical", "enum", "signed"]
+"""What a file says of integers that are read as they are stored: dtype = "bool", MATLAB_class = "logical", an enum of
+false and true, or _Unsigned = "false"."""
 
 
 class MissingIntegersError(ArgumentError):
@@ -113,12 +119,19 @@ class Encoding:
     @property
     def holds_integers(self) -> bool:
         """Whether its values are integers, even if ``dtype`` is a float type that has room for NaN."""
-        return self.number_dtype.kind in "iu" and not self.is_packed and isinstance(self.time_shift, int)
+        is_whole = not self.is_packed and isinstance(self.time_shift, int)
+        return self.number_dtype.kind in "iu" and is_whole and not self.checks_booleans
+
+    @property
+    def checks_booleans(self) -> bool:
+        """Whether the elements are booleans whose bytes may be neither 0 nor 1."""
+        return self.stored_dtype == _BOOL and self.number_dtype == _BYTE
 
     @property
     def only_marks(self) -> bool:
         """Whether elements other than the fill values are the values, with no need for a check."""
-        return self.dtype == self.stored_dtype and not (self.is_packed or self.limits or self.time_shift)
+        is_as_stored = self.dtype == self.stored_dtype and not self.checks_booleans
+        return is_as_stored and not (self.is_packed or self.limits or self.time_shift)
 
     @property
     def decodes_in_place(self) -> bool:
@@ -151,6 +164,8 @@ class Encoding:
         return replace(self, fills=tuple(fill for fill in self.fills if not fill.was_ignored))
 
     def __str__(self) -> str:
+        if self.checks_booleans:
+            return "checked for unwritten flags"
         steps = []
         if self.number_dtype != self.stored_dtype:
             steps.append(f"{self.stored_dtype.name} taken as {self.number_dtype.name}")
@@ -203,6 +218,8 @@ class Encoding:
 
         Raises ArgumentError for numbers outside a valid range, and MissingIntegersError if ``values`` has no NaN.
         """
+        if self.checks_booleans and numbers.view(np.uint8).max(initial=0) > 1:
+            raise _unwritten_flags_error(label)
         missing = self._missing(numbers, label, as_nan=values.dtype.kind not in "biu")
         for limits in self.limits:
             _check_limits(numbers, missing, limits, label)
@@ -228,6 +245,8 @@ class Encoding:
                 remedy = "Say what they stand for: open it with xarray, and pass variable.fillna(value).astype(int)."
                 if fill.attribute == DEFAULT_FILL:
                     remedy = "Say what they stand for, as with np.where: xarray ignores netCDF's default fill values."
+                elif normalize(fill.attribute) in NO_DATA:
+                    remedy = "Say what they stand for: pass np.where(values == nodata, value, values)."
                 found = f"missing integers ({fill})"
                 sentence = f"it has missing integers ({fill})"
                 raise MissingIntegersError(label, found, "a value for each", remedy, sentence=sentence)
@@ -236,6 +255,12 @@ class Encoding:
             else:
                 missing |= is_fill
         return missing
+
+
+def _unwritten_flags_error(label: str) -> ArgumentError:
+    remedy = "Say what they stand for: open it with netCDF4, and pass np.ma.filled(variable[...] == 1, False)."
+    sentence = "some of its flags are neither FALSE nor TRUE, as are those that were never written"
+    return ArgumentError(label, "unwritten flags", "FALSE or TRUE for each", remedy, sentence=sentence)
 
 
 def _check_limits(numbers: np.ndarray, missing: np.ndarray | None, limits: Limits, label: str) -> None:
@@ -257,22 +282,34 @@ def _check_limits(numbers: np.ndarray, missing: np.ndarray | None, limits: Limit
 
 
 def encoding_of(
-    array: Any, dtype: np.dtype, argument: str, location: str = "an array", *, is_hdf5_input: bool = False
+    array: Any,
+    dtype: np.dtype,
+    argument: str,
+    location: str = "an array",
+    *,
+    is_hdf5_input: bool = False,
+    elements: np.ndarray | None = None,
 ) -> Encoding | None:
     """Return the encoding that the library of ``array`` leaves to be applied to its elements of ``dtype``, if any.
 
     Integers with a fill value keep their type, as ids must and as in earlier releases, except in an ``is_hdf5_input``.
-    Raises ArgumentError for attributes whose meaning is in doubt.
+    If only some ``elements`` are to be decoded, pass them to save work. Raises ArgumentError for attributes whose
+    meaning is in doubt.
     """
     dataset = owner_of_attributes(array)
+    if dtype == _BOOL and _may_have_unwritten_flags(array, argument):
+        return Encoding(_BOOL, _BYTE, _BOOL)
     attributes = unapplied_attributes(dataset)
-    implied_fills = _implied_fills(dataset, dtype)
-    if not attributes and not implied_fills:
+    implied_fills = _implied_fills(dataset, dtype) + _default_fills_in_xarray(array, dtype, elements)
+    no_data = _no_data(dataset, dtype)
+    if not attributes and not implied_fills and not no_data:
         return None
     marks = {name: value for name, value in attributes.items() if is_mark(name, value)}
     packing = {name: value for name, value in attributes.items() if name not in marks}
     is_stored = isinstance(array, Undecoded) or (dataset is array and library_of(array) in STORING_LIBRARIES)
     if not is_stored:  # the caller may have decoded it already
+        if packing.keys() - set(CF_SCALING) and library_of(array) == "xarray":
+            refuse_other_packing(array, attributes, location, argument)
         refuse_attributes(array, packing, location, argument)
     is_as_xarray = bool(packing) or (is_hdf5_input and bool(attributes))
     if not is_as_xarray:
@@ -283,11 +320,13 @@ def encoding_of(
         if has_zero_fill(array):
             refuse_attributes(array, packing | {"fill_value": 0}, location, argument)
         encoding = _unpacking(stated_attributes(array), dtype, marks, is_packed=bool(packing.keys() - {"_Unsigned"}))
-    fills = _fills(marks, encoding)
+    fills = _fills({name: value for name, value in marks.items() if normalize(name) in FILLS}, encoding)
+    implied_fills += [fill._replace(was_ignored=True) for fill in _fills(no_data, encoding)]
     # Under another sign, the default fill value lies in the middle of the range. netCDF4 takes it for data, too.
-    if encoding.number_dtype == dtype:
-        stated_numbers = {fill.number for fill in fills}
-        fills += [fill for fill in implied_fills if fill.number not in stated_numbers]
+    if encoding.number_dtype != dtype:
+        implied_fills = [fill for fill in implied_fills if fill.attribute in no_data]
+    stated_numbers = {fill.number for fill in fills}
+    fills += [fill for fill in implied_fills if fill.number not in stated_numbers]
     limits = [stored_limits(name, value, encoding) for name, value in marks.items() if normalize(name) not in FILLS]
     encoding = replace(encoding, fills=tuple(fills), limits=tuple(limits))
     if not is_as_xarray:
@@ -305,10 +344,95 @@ def unapplied_type(array: Any, dtype: np.dtype, encoding: Encoding | None) -> Un
         return "booleans"
     if _flag(attributes.get("MATLAB_class")) == "logical":
         return "logical"
+    members = _enum_members(array)
+    if {number: name.lower() for name, number in members.items() if number in (0, 1)} == {0: "false", 1: "true"}:
+        return "enum"
     number_dtype = dtype if encoding is None else encoding.number_dtype
-    if number_dtype.kind == "u" and _flag(attributes.get("_Unsigned")) == "false":
+    if number_dtype.kind == "u" and _is_marked_as_signed(attributes):
         return "signed"
     return None
+
+
+def _enum_members(array: Any) -> Mapping[str, int]:
+    """Return the numbers of the enum that is the stored type of ``array``, by name; none for any other type."""
+    if library_of(array) == "netCDF4":
+        return getattr(getattr(array, "datatype", None), "enum_dict", {})
+    dtype = array.encoding["dtype"] if is_read_by_xarray(array) else getattr(array, "dtype", None)
+    return (getattr(dtype, "metadata", None) or {}).get("enum", {})  # type: ignore[no-any-return]
+
+
+def _is_marked_as_signed(attributes: Mapping[str, Any]) -> bool:
+    """Whether xarray reads unsigned integers with these attributes as signed. Like netCDF4, it ignores "False"."""
+    return shown(attributes.get("_Unsigned")) == "'false'"
+
+
+def marks_for_copy(array: Any, dtype: np.dtype, argument: str) -> dict[str, Any]:
+    """Return the attributes with which a copy of the elements of ``array`` has the same missing ones.
+
+    Raises as ``missing_marks``.
+    """
+    marks = missing_marks(array, argument)
+    numbers = [fill.number for fill in _default_fills_in_xarray(array, dtype, None)]
+    for value in _no_data(array, dtype).values():
+        numbers += np.ravel(value).tolist()
+    return {**marks, "nodata": numbers} if numbers else marks
+
+
+def _may_have_unwritten_flags(array: Any, argument: str) -> bool:
+    """Whether the booleans of ``array`` are an enum of netCDF. Raises ArgumentError if it lacks records."""
+    dataset = dataset_behind(array)
+    if dataset is None or dataset.dtype != _BOOL or not is_variable(dataset):
+        return False
+    if is_short(dataset) and "_FillValue" not in dataset.attrs:
+        raise _unwritten_flags_error(argument)
+    return bool(dataset.fillvalue)  # h5py shows every other byte than 0 as True
+
+
+def _no_data(array: Any, dtype: np.dtype) -> dict[str, Any]:
+    """Return the ``no_data_attributes`` of ``array``, as they appear among its elements of ``dtype``."""
+    stated = no_data_attributes(array) if dtype.kind in "iuf" else {}
+    return {name: _as_unpacked(array, value) for name, value in stated.items()}
+
+
+def _as_unpacked(array: Any, value: Any) -> Any:
+    """Return what xarray or netCDF4 makes of the stored numbers ``value``, if it unpacks ``array``."""
+    if is_read_by_xarray(array):
+        attributes = array.encoding
+        stored_dtype = np.dtype(attributes["dtype"])
+    elif library_of(array) == "netCDF4" and getattr(array, "scale", False):
+        attributes = attributes_of(array)
+        stored_dtype = array.dtype
+    else:
+        return value
+    packing = {name: attributes[name] for name in CF_SCALING if attributes.get(name) is not None}
+    if not packing or stored_dtype.kind not in "iuf":
+        return value
+    encoding = _unpacking(packing, stored_dtype, {}, is_packed=bool(packing.keys() - {"_Unsigned"}))
+    numbers = np.array([fill.number for fill in _fills({"": value}, encoding)], encoding.number_dtype)
+    if library_of(array) == "netCDF4":
+        return numbers * packing.get("scale_factor", 1) + packing.get("add_offset", 0)
+    return replace(encoding, stored_dtype=numbers.dtype, dtype=array.dtype).decoded(numbers, "")
+
+
+def _default_fills_in_xarray(array: Any, dtype: np.dtype, elements: np.ndarray | None) -> list[Fill]:
+    """Return netCDF's default fill value, which xarray reads as data, unless it is known to be none of ``elements``."""
+    if dtype.kind not in "iuf" or not is_read_by_xarray(array):
+        return []
+    stored = array.encoding
+    is_netcdf = "original_shape" in stored or "chunks" not in stored  # Zarr has chunks
+    if not is_netcdf or any(name in stored or name in array.attrs for name in ("_FillValue", "_Unsigned")):
+        return []
+    stored_dtype = np.dtype(stored["dtype"])
+    if stored_dtype.name not in DEFAULT_FILLS or (stored_dtype.kind != "f" and "original_shape" not in stored):
+        return []
+    number = _as_unpacked(array, DEFAULT_FILLS[stored_dtype.name])
+    encoding = Encoding(dtype, dtype, dtype)
+    fills = [fill._replace(was_ignored=True) for fill in _fills({DEFAULT_FILL: number}, encoding)]
+    if elements is not None and not replace(encoding, fills=tuple(fills)).has_missing(elements):
+        return []
+    if stored_dtype.kind == "f":
+        return fills
+    return fills if may_have_default_fill(stored.get("source"), getattr(array, "name", None), stored_dtype) else []
 
 
 def _implied_fills(array: Any, dtype: np.dtype) -> list[Fill]:
@@ -347,7 +471,9 @@ def _flag(value: Any) -> str:
 def _unpacking(attributes: Mapping[str, Any], dtype: np.dtype, marks: Mapping[str, Any], is_packed: bool) -> Encoding:
     """Return the types, the scale and the offset with which xarray decodes elements of ``dtype``."""
     number_dtype = dtype
-    kind = {"true": "u", "false": "i"}.get(_flag(attributes.get("_Unsigned")))
+    kind = "u" if _flag(attributes.get("_Unsigned")) == "true" else None
+    if _is_marked_as_signed(attributes):
+        kind = "i"
     if kind is not None and dtype.kind in "iu" and kind != dtype.kind:
         number_dtype = np.dtype(f"{kind}{dtype.itemsize}")
     factors = [attributes.get(name) for name in ("scale_factor", "add_offset")]
@@ -384,13 +510,12 @@ def _float_dtype(integers: np.dtype) -> np.dtype:
 
 
 def _fills(marks: Mapping[str, Any], encoding: Encoding) -> list[Fill]:
-    """Return the fill values among ``marks`` that an element can have, each once."""
+    """Return the fill values of the attributes ``marks`` that an element can have, each once."""
     attribute_by_number: dict[float, str] = {}
     for name, value in marks.items():
-        if normalize(name) in FILLS:
-            for number in _as_stored(value, encoding):
-                if not math.isnan(number) and _is_in_type(number, encoding.number_dtype):
-                    attribute_by_number.setdefault(number, name)
+        for number in _as_stored(value, encoding):
+            if not math.isnan(number) and _is_in_type(number, encoding.number_dtype):
+                attribute_by_number.setdefault(number, name)
     return [Fill(name, number) for number, name in attribute_by_number.items()]
 
 

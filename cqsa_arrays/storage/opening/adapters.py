@@ -25,6 +25,7 @@ from ..flags import refuse_boolean_parts, refuse_flags
 from ..layout import LAYOUTS, LSE_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
 from ..layout_attribute import stated_layout
 from ..libraries.backing import backing_datasets, sliced_by_dask
+from ..libraries.blosc_chunks import check_backing_chunks
 from ..libraries.dask_arrays import dask_array_in, loaded
 from ..libraries.dataset_storage import is_virtual
 from ..libraries.device import DeviceSource
@@ -180,6 +181,7 @@ def layout_of_open_zarr(array: Any) -> Layout | None:
 
 def warn_of_backing_datasets(array: Any, argument: str) -> None:
     """Warn if the library of ``array`` would misread the h5py datasets behind it."""
+    check_backing_chunks(array, argument)
     _warn_of_lost_records(array, argument)
     for backing in backing_datasets(array):
         flaw = flaw_of_sources(backing)

@@ -28,9 +28,10 @@ from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged, missing_array
 from ..integrity.content import BLOCKS
 from ..layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
 from ..layout_attribute import stated_layout
+from ..libraries.blosc_chunks import with_checked_chunks
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_errors, read_slice
-from ..metadata.conventions import describe_encoding, nan_fill_of, refuse_nullable_column
+from ..metadata.conventions import describe_encoding, names_bfloat16, nan_fill_of, refuse_nullable_column
 from ..metadata.encoding import Encoding, encoding_of, unapplied_type
 from ..metadata.quantities import stated_unit
 from ..metadata.times import time_unit
@@ -308,10 +309,9 @@ def read_values(stored_array: StoredArray, key: Any, *, is_orthogonal: bool = Fa
     """Return the values at ``key`` of an array that ``stored`` has described, with its axes as they are stored."""
     label = stored_array.label
     array = open_array(stored_array.path, stored_array.name, label)
+    checked = with_checked_chunks(array)
     with read_errors(label, key):
-        elements = np.asarray(array.get_orthogonal_selection(key) if is_orthogonal else array[key])
-    if elements.dtype.kind != stored_array.dtype.kind:  # the bits of bfloat16
-        elements = elements.view(stored_array.dtype)
+        elements = np.asarray(checked.get_orthogonal_selection(key) if is_orthogonal else checked[key])
     encoding = _encoding(stored_array, array)
     return elements if encoding is None else encoding.decoded(elements, label)
 
@@ -327,7 +327,7 @@ class _Transposed:
     """A Zarr array with its axes reversed. It takes a slice for each axis."""
 
     def __init__(self, array: Any) -> None:
-        self._array = array
+        self._array = with_checked_chunks(array)
         self.shape = array.shape[::-1]
         self.chunks = array.chunks[::-1]
         self.dtype = array.dtype
@@ -337,18 +337,22 @@ class _Transposed:
 
 
 class _Bfloat16Array:
-    """A Zarr array of uint16 with the attribute dtype="bfloat16", as in HDF5: Zarr has no such type."""
+    """A Zarr array of 16-bit integers with the attribute dtype="bfloat16", as in HDF5: Zarr has no such type."""
 
     dtype = BFLOAT16
 
     def __init__(self, bits: Any) -> None:
         self._bits = bits
+        self._checked = with_checked_chunks(bits)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._bits, name)
 
+    def get_orthogonal_selection(self, key: Any) -> np.ndarray:
+        return np.asarray(self._checked.get_orthogonal_selection(key)).view(BFLOAT16)
+
     def __getitem__(self, key: Any) -> np.ndarray:
-        return np.asarray(self._bits[key]).view(BFLOAT16)
+        return np.asarray(self._checked[key]).view(BFLOAT16)
 
 
 def open_array(file: str, name: str, argument: str) -> Any:
@@ -374,6 +378,6 @@ def open_array(file: str, name: str, argument: str) -> Any:
         raise damaged(store, error) from error
     if 0 in (*array.chunks, *(array.shards or ())) and 0 not in array.shape:
         raise damaged(store, _EMPTY_CHUNKS)
-    if array.dtype == np.uint16 and array.attrs.get("dtype") == "bfloat16":
+    if array.dtype in (np.uint16, np.int16) and names_bfloat16(array.attrs.get("dtype")):
         return _Bfloat16Array(array)  # Zarr has no such type, so its bits are stored as integers
     return array
