@@ -63,7 +63,7 @@ from .conversion import kept_type_error, source_to_copy
 from .image_conversion import ARRAY_NAME, ImageFiles, check_series_option, convert_image, image_files
 from .kept_settings import warn_of_kept_settings
 from .old_result import job_to_wait_for, wait_or_take_over
-from .parser import build_parser
+from .parser import build_parser, mask_references
 from .process import REASONS
 from .requests import request_of
 from .synthetic_inputs import spec_to_make
@@ -85,7 +85,7 @@ def attend(arguments: Namespace) -> Verdict | None:
         _prepare(arguments)
         return None
     request = request_of(arguments, progress=not arguments.quiet)
-    return _run(request, arguments, {**request.arrays, "mask": arguments.mask}, may_wait=True)
+    return _run(request, arguments, {**request.arrays, "mask": mask_references(arguments) or None}, may_wait=True)
 
 
 def operation(arguments: Namespace) -> Verdict | None:
@@ -343,10 +343,12 @@ def compare(arguments: Namespace) -> Verdict:
     if arguments.reference is None and arguments.device is None:
         remedy = "Name a second output or array, or pass --against cpu to compute some rows again."
         raise ArgumentError("reference", "none", expected, remedy, sentence="there is nothing to compare with")
+    if arguments.device is not None and arguments.tolerance is not None:
+        remedy = f"Leave it out, or run: cqsa verify {one_line(arguments.result)} --tolerance {arguments.tolerance}"
+        sentence = "it does not apply to --against"
+        raise ArgumentError("tolerance", arguments.tolerance, "none beside --against", remedy, sentence=sentence)
     shared = {"seed": arguments.seed, "locking": arguments.locking}
     if arguments.device is not None:
-        if arguments.tolerance is not None:  # not an error, because releases have accepted both options together
-            logger.warning('--against ignores --tolerance; "cqsa verify" checks an output with a tolerance of your own')
         report: Any = compare_with_device(arguments.result, arguments.device, rows=arguments.rows, **shared)
     else:
         report = compare_files(
@@ -435,7 +437,7 @@ def _convert_image(images: ImageFiles, arguments: Namespace) -> None:
     print(_text(arguments, describe(out, locking=arguments.locking)))
     if len(shape) > max_file_rank(out):
         text = "the copy has %d axes, but a grid in such a file may have %d. Open it in Python, and pass a slice"
-        logger.warning(text, len(shape), max_file_rank(out))
+        logger.info(text, len(shape), max_file_rank(out))
     elif not arguments.json:
         name = out if extension_of(out) == ".npy" else f"{out}:/{ARRAY_NAME}"
         print(f"Use it as {one_line(name)}")

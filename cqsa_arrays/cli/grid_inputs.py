@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from .. import grids
@@ -16,13 +16,14 @@ from ..storage.grids.patches import Patches
 from ..storage.layout import TOKENS_FIRST
 from ..storage.opening.named import refuse_joined_slices
 from ..system.errors import ArgumentError
+from .parser import mask_references
 
 
 class GridInputs(NamedTuple):
-    """The patches of q, k and v by name, those of a mask and a bias (None without one), and the mask of the window."""
+    """The patches of q, k and v by name, those of the masks and of any bias, and the mask of any window."""
 
     arrays: dict[str, Patches]
-    mask: Patches | None
+    masks: list[Patches]
     bias: Patches | None
     window: Mask | None
 
@@ -60,9 +61,10 @@ def grid_inputs(arguments: Namespace, options: Options) -> GridInputs:
     for name in arguments.arrays:
         array = open_array(getattr(arguments, name) or arguments.input, name)
         arrays[name] = grids.patches(array, 1, axes=arguments.axes, dtype=dtype)
-    mask = None if arguments.mask is None else grids.patches(open_array(arguments.mask, "mask"), 1)
+    masks = [grids.patches(open_array(reference, "mask"), 1) for reference in mask_references(arguments)]
     bias = None if arguments.bias is None else grids.patches(open_array(arguments.bias, "bias"), 1, dtype=dtype)
-    _check_grids({**arrays, "mask": mask, "bias": bias}, arrays["k"].grid, has_window=arguments.radius is not None)
+    inputs = [*arrays.items(), *(("mask", mask) for mask in masks), ("bias", bias)]
+    _check_grids(inputs, arrays["k"].grid, has_window=arguments.radius is not None)
 
     for argument in ("size", "radius"):
         refuse_joined_slices(arrays["k"].array, len(getattr(arguments, argument) or ()), argument)
@@ -77,12 +79,12 @@ def grid_inputs(arguments: Namespace, options: Options) -> GridInputs:
     window = None
     if arguments.radius is not None:
         window = grids.grid_window(grid, _for_each_axis(arguments.radius, "radius", len(grid)), edges=edges)
-    return GridInputs(arrays, mask, bias, window)
+    return GridInputs(arrays, masks, bias, window)
 
 
-def _check_grids(inputs: Mapping[str, Patches | None], key_grid: Shape, *, has_window: bool) -> None:
+def _check_grids(inputs: Iterable[tuple[str, Patches | None]], key_grid: Shape, *, has_window: bool) -> None:
     """Raise ArgumentError for an input whose grid does not fit that of the keys. A call would advise Python code."""
-    for name, patches in inputs.items():
+    for name, patches in inputs:
         if patches is None or patches.grid == key_grid:
             continue
         if name == "q" and not has_window and len(patches.grid) == len(key_grid):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from . import values
 from .groups import Option, OptionGroup, flag, listed, option, positional
-from .single_arrays import SingleArray
+from .single_values import SingleValue
 
 _CONTENTS = {"q": "the queries", "k": "the keys", "v": "the values"}
 
@@ -85,6 +85,7 @@ CAUSAL = flag(OptionGroup.MASKS, "--causal", "query i sees only the keys j <= i"
 WINDOW = option(
     OptionGroup.MASKS, "--window", values.WINDOW,
     'query i sees only the keys from i - LEFT to i + RIGHT, such as 127,0; either number may be "all"', "no window",
+    action=SingleValue,
 )  # fmt: skip
 OFFSET = option(
     OptionGroup.MASKS, "--offset", values.WHOLE,
@@ -95,20 +96,21 @@ LENGTHS = option(
     OptionGroup.MASKS, "--lengths", values.NUMBERS,
     "hide padding: queries see only the first N keys; give one number, one per batch entry such as 512,300, or an"
     " array as FILE.h5:/PATH; the rows of padded queries are still computed", "no padding", dest="keys",
+    action=SingleValue,
 )  # fmt: skip
 SEGMENTS = option(
     OptionGroup.MASKS, "--segments", values.PLACE,
     "array with an integer id for each token, such as its document; a query sees only the keys with the same id",
-    "no segments", dest="query_ids", action=SingleArray,
+    "no segments", dest="query_ids", action=SingleValue,
 )  # fmt: skip
 KEY_SEGMENTS = option(
     OptionGroup.MASKS, "--key-segments", values.PLACE, "array with separate ids for the keys", "the ids of --segments",
-    dest="key_ids", action=SingleArray,
+    dest="key_ids", action=SingleValue,
 )  # fmt: skip
 MASK = option(
     OptionGroup.MASKS, "--mask", values.PLACE,
-    "boolean or 0/1 array that broadcasts to (batch, heads, queries, keys); true means that the query sees the key",
-    "none", action=SingleArray,
+    "boolean or 0/1 array that broadcasts to (batch, heads, queries, keys); true means that the query sees the key;"
+    " may be repeated", "none", action="append",
 )  # fmt: skip
 MASKS = (CAUSAL, WINDOW, OFFSET, LENGTHS, SEGMENTS, KEY_SEGMENTS, MASK)
 
@@ -124,7 +126,7 @@ GRIDS = (
     option(
         OptionGroup.GRIDS, "--grid-window", values.RADII,
         "a cell sees only the cells within R of it, along all axes or each such as 1,3,3; R may be BEFORE:AFTER",
-        "no window", dest="radius",
+        "no window", dest="radius", action=SingleValue,
     ),
     option(
         OptionGroup.GRIDS, "--grid-axes", values.AXES, "axes of the grid, by number or name; the others are channels",
@@ -166,17 +168,17 @@ SCORES = (
     option(
         OptionGroup.SCORES, "--bias", values.PLACE,
         "add this array to the scores; it must broadcast to (batch, heads, queries, keys)", "none",
-        action=SingleArray,
+        action=SingleValue,
     ),
     option(
         OptionGroup.SCORES, "--alibi", values.FLOATS,
         "subtract X * |i - j| from the score of query i and key j (ALiBi); give one slope X, one per head such as"
-        " 0.5,0.25, or an array as FILE.h5:/PATH", "none", dest="slopes",
+        " 0.5,0.25, or an array as FILE.h5:/PATH", "none", dest="slopes", action=SingleValue,
     ),
     option(
         OptionGroup.SCORES, "--relative-bias", values.PLACE,
         "add a bias that depends on j - i to the score of query i and key j; the array lists it for j - i from -r to r,"
-        " and has the shape (2r + 1,) or (heads, 2r + 1)", "none", dest="table", action=SingleArray,
+        " and has the shape (2r + 1,) or (heads, 2r + 1)", "none", dest="table", action=SingleValue,
     ),
     flag(
         OptionGroup.ADVANCED, "--no-skip",

@@ -41,7 +41,6 @@ from . import process
 from .options import OPERATIONS
 from .parser import build_parser, check_input_is_read, check_not_empty, parsed
 from .pipes import PipedOutput
-from .single_arrays import warn_of_replaced_arrays
 from .spelling import message_for
 
 CONTINUES_JOBS = ("resume", "lane")
@@ -98,7 +97,6 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
             process.limit_reservations()
         check_not_empty(parser, arguments)
         check_input_is_read(arguments, argv)
-        warn_of_replaced_arrays(arguments)
         # Imported only now: they load NumPy, which must come after the limits above.
         from . import commands
         from .trial import try_inputs

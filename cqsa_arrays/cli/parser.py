@@ -117,7 +117,8 @@ def has_declared_inputs(arguments: Namespace) -> bool:
 def check_not_empty(parser: Parser, arguments: Namespace) -> None:
     """Raise ArgumentError if a value is empty, as when a shell variable is not set."""
     for action in parser.commands[arguments.command].actions:
-        if getattr(arguments, action.dest, None) == "":
+        value = getattr(arguments, action.dest, None)
+        if value == "" or (action.dest == "mask" and "" in (value or ())):
             remedy = "If it comes from a shell variable, check that the variable is set."
             sentence = "the value is empty"
             raise ArgumentError(action.dest, "''", f"{action.metavar}, not an empty value", remedy, sentence=sentence)
@@ -126,28 +127,30 @@ def check_not_empty(parser: Parser, arguments: Namespace) -> None:
 def check_input_is_read(arguments: Namespace, argv: Sequence[str] | None) -> None:
     """Report an input file from which no array is read, because options name all of them.
 
-    Raises ArgumentError if it looks like the second match of a pattern in the option before it, unless a job that has
-    accepted it is unfinished. Otherwise warns.
+    Raises ArgumentError if it looks like the second match of a pattern in the option before it.
     """
     unused = getattr(arguments, "input", None)
     references = [getattr(arguments, name) for name in getattr(arguments, "arrays", ())]
     if unused is None or not references or not all(references) or any(unused in text for text in references):
         return
-    from ..durable.records.call_record import is_unfinished  # slow to import
-
     words = list(sys.argv[1:] if argv is None else argv)
     before = words[words.index(unused) - 1]
     out = getattr(arguments, "out", None)
-    is_like_option = before != out and before in vars(arguments).values() and _extension(before) == _extension(unused)
-    if is_like_option and not (out and is_unfinished(os.path.realpath(out))):
+    is_value = before in (*vars(arguments).values(), *mask_references(arguments))
+    if is_value and before != out and _extension(before) == _extension(unused):
         found = f"{unused} after {before}, although options name all arrays"
         sentence = f"{unused} follows {before}, but would not be read, because options name all arrays"
         raise ArgumentError("input", found, "one name for each option", f"{_QUOTE_PATTERNS}.", sentence=sentence)
-    logger.warning("%s is not read, because options name all arrays. %s", unused, _QUOTE_PATTERNS)
+    logger.info("%s is not read, because options name all arrays. %s", unused, _QUOTE_PATTERNS)
 
 
 def _extension(reference: str) -> str:
     return os.path.splitext(reference)[1]
+
+
+def mask_references(arguments: Namespace) -> list[str]:
+    """Return the arrays that --mask names, each once."""
+    return list(dict.fromkeys(arguments.mask or ()))
 
 
 def input_references(arguments: Namespace) -> dict[str, str]:

@@ -23,7 +23,7 @@ from ..storage.opening.parameters import files_of
 from ..system.errors import ArgumentError
 from .grid_inputs import grid_inputs, has_grid
 from .options import OPERATIONS
-from .parser import has_declared_inputs, input_references
+from .parser import has_declared_inputs, input_references, mask_references
 from .synthetic_inputs import declared_inputs
 
 # The options that may name an array which is read into memory, and so becomes no input of the call.
@@ -38,14 +38,14 @@ def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
     # Where the command has --offset, --causal becomes a part of the mask. Otherwise it sets the argument ``causal``.
     has_offset = command is None or "scores" not in command.lacks
     arrays: Mapping[str, object]
-    mask_parts = [] if arguments.mask is None else [arguments.mask]
+    mask_parts: list[object] = [*mask_references(arguments)]
     bias = arguments.bias
     if has_declared_inputs(arguments):
         arrays = declared_inputs(arguments)
     elif has_grid(arguments):
         grid = grid_inputs(arguments, options)
         arrays = grid.arrays
-        mask_parts = [part for part in (grid.window, grid.mask) if part is not None]
+        mask_parts = [part for part in (grid.window, *grid.masks) if part is not None]
         bias = grid.bias
     else:
         arrays = input_references(arguments)
@@ -105,6 +105,7 @@ def _mask(arguments: Namespace, others: list[object], *, causal: bool) -> Mask |
     if causal or (arguments.offset is not None and shifts_nothing):
         parts.append(masks.causal(arguments.offset or 0))
     if vars(arguments).get("exclude_self"):  # an option of top-k
+        _check_own_keys(arguments)
         parts.append(~masks.window(0, 0))
     if arguments.keys is not None:
         parts.append(masks.lengths(arguments.keys))
@@ -115,6 +116,19 @@ def _mask(arguments: Namespace, others: list[object], *, causal: bool) -> Mask |
         raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", sentence=sentence)
     parts += map(as_mask, others)
     return reduce(and_, parts) if parts else None
+
+
+def _check_own_keys(arguments: Namespace) -> None:
+    """Raise ArgumentError if --offset leaves open whether query i is the point of key i, or of key i + offset."""
+    references = input_references(arguments)
+    if arguments.offset and references["q"] != references["k"]:
+        found = f"--offset {arguments.offset} beside it"
+        sentence = f"it hides key i from query i, but --offset places that query at key i{arguments.offset:+}"
+        remedy = (
+            "Leave it out, and hide each query's own key with --mask. If the queries are the keys, give --q and --k the"
+            " same name."
+        )
+        raise ArgumentError("exclude_self", found, "no offset", remedy, sentence=sentence)
 
 
 def _score(arguments: Namespace) -> Distance | None:

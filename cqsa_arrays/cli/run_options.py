@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..system.gpu_models import MODELS
 from . import values
 from .groups import Option, OptionGroup, flag, option
-from .single_arrays import SingleArray
+from .single_values import SingleValue
 from .values import Kind
 
 # ---- memory and devices
@@ -97,7 +97,7 @@ MOVED_INPUTS = (
     option(OptionGroup.MOVED, "--k", values.PLACE, "new location of the key array", "as for --q"),
     option(OptionGroup.MOVED, "--v", values.PLACE, "new location of the value array", "as for --q"),
     option(
-        OptionGroup.MOVED, "--bias", values.PLACE, "new location of the bias array", "as for --q", action=SingleArray,
+        OptionGroup.MOVED, "--bias", values.PLACE, "new location of the bias array", "as for --q", action=SingleValue,
     ),
     option(
         OptionGroup.MOVED, "--mask", values.PLACE,

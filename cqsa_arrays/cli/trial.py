@@ -38,7 +38,7 @@ def try_inputs(arguments: Namespace) -> None:
         )
     if "arrays" in given and not has_declared_inputs(arguments):
         named |= input_references(arguments)
-    masks = arguments.mask if isinstance(given.get("mask"), list) else [given.get("mask")]
+    masks = given.get("mask") or ()
     compared = [given[name] for name in ("result", "reference") if given.get(name)]
     for reference in filter(None, dict.fromkeys((*named.values(), *masks, given.get("source"), *compared))):
         run_in_child(reference, partial(dataset, reference, locking=locking, follow_links=follow_links))
