@@ -59,13 +59,13 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     ------
     ArgumentError
         If the shapes differ, if an array is empty or masked, or if the dtype has no default tolerance. Also if a
-        dataset belongs to a closed file, or has attributes that change the meaning of its values.
+        dataset belongs to a closed file, or has attributes that change the meaning of its values. Also if an array is
+        compared with itself: as one object, the same view of memory, or one stored array.
 
     Notes
     -----
     Elements are paired by position. A warning is logged if the two arrays have different labels, or have their named
-    dimensions in different orders. One is also logged if both are one object, the same view of memory, or one stored
-    array that is given by names or as a `DiskArray`.
+    dimensions in different orders.
 
     Tuples are compared array by array, and statistics by their output and log-sum-exp. In the results of `top_k`, keys
     with nearly equal scores may change places.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -17,8 +16,6 @@ from ..storage.metadata.dimensions import own_dimensions
 from ..storage.metadata.times import NOT_A_TIME, counts_time, may_be_xarray_time
 from ..system.errors import StorageError
 
-logger = logging.getLogger("cqsa_arrays")
-
 
 def all_coordinates(array: DiskArray) -> dict[str, Variable]:
     """Return the coordinates of ``array`` by name."""
@@ -32,7 +29,7 @@ def check_coordinates(
     """Raise StorageError if a coordinate of ``output`` differs from that of the input which gave it.
 
     ``originals`` has the coordinates of the input that labels the rows, and of any that labels the features.
-    If the release that began the output has the quirk ``miscopies_coordinates``, its traces only get a warning.
+    If the release that began the output has the quirk ``miscopies_coordinates``, the error names it for its traces.
     """
     array = cells_of(output)
     row_rank = len(output.geometry.grid) if isinstance(output, Patches) else array.ndim - 1
@@ -52,12 +49,14 @@ def check_coordinates(
             continue
         difference = f"{next(iter(candidates))} has another coordinate {name!r} than {array.stored.label}"
         if may_be_miscopied and (_has_gaps(copy) or _has_other_word_than_since(copy)):
-            logger.warning("%s. Release 0.7.0 copied some such coordinates wrongly: use that of the input", difference)
-        else:
             raise StorageError(
-                f"{difference}, so one of them has changed since the output was computed. To check only the values,"
-                " leave out the full check."
+                f"{difference}. Release 0.7.0 copied some such coordinates wrongly: compute the output again, or use"
+                " that of the input. To check only the values, leave out the full check."
             )
+        raise StorageError(
+            f"{difference}, so one of them has changed since the output was computed. To check only the values,"
+            " leave out the full check."
+        )
 
 
 def _has_gaps(variable: Variable) -> bool:

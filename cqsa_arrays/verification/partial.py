@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Mapping
 from dataclasses import replace
@@ -13,13 +12,12 @@ from ..calls.options import Options
 from ..calls.resumable.share import resumed
 from ..durable import Depth, stored_request
 from ..storage import Locking, target_of
+from ..system.errors import ArgumentError
 from .changed_inputs import with_input_note
 from .grid_reports import with_grid
 from .in_memory import NO_LIMIT
 from .tolerance import Report
 from .verifiers import verifier_for
-
-logger = logging.getLogger("cqsa_arrays")
 
 
 def verify_partial(
@@ -43,7 +41,7 @@ def verify_partial(
     A few ranges of rows of each lane, of at most 64 lanes, are sampled with ``seed``. Their finished rows are read from
     the file, and the outputs of earlier passes are checked too. This gives an ``OutputsReport``. Attention gives a
     ``PartialReport``, with about ``rows`` rows per lane. Its saved states are checked over the keys seen so far.
-    It always takes a sample: ``rows=None`` gives the default, with a warning.
+    It always takes a sample, so ``rows=None`` is refused.
 
     ``tolerance`` replaces the error allowed for the output, as in ``verify``, and ``locking`` the setting of the job.
     Inputs are found, named and compared as in ``verify``. ``progress`` shows a bar for each check that takes long.
@@ -53,8 +51,9 @@ def verify_partial(
     """
     check_depth(check_inputs)
     if rows is None:
-        rows = 256
-        logger.warning("only a sample of an unfinished job is checked. To check all rows, verify the finished output")
+        sentence = "only a sample of an unfinished job can be checked"
+        remedy = "Leave it out, or verify the finished output."
+        raise ArgumentError("rows", "all rows", "a number of rows", remedy, sentence=sentence)
     rows = checked_integer(rows, "rows", 1, "256 rows are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     path = target_of(os.fspath(path))

@@ -16,7 +16,7 @@ from .attention_recomputation import PathComparison
 from .grid_reports import with_grid
 from .row_search import RowSearch, all_nan_outputs
 from .tolerance import Report
-from .unfinished_replacement import warn_of_unfinished_replacement
+from .unfinished_replacement import note_unfinished_replacement
 from .verifiers import verifier_for
 
 
@@ -31,7 +31,7 @@ def compare_with_device(
     """
     rows = checked_integer(rows, "rows", 1, "256 rows are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
-    warn_of_unfinished_replacement(os.fspath(path))
+    note_unfinished_replacement(os.fspath(path))
     with ExitStack() as stack:
         call = opened_inputs(os.fspath(path), locking)
         computation = call.computation(stack)

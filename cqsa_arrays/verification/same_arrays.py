@@ -1,4 +1,4 @@
-"""Warn if both sides of a comparison are one array, as after two calls that have shared their ``out``.
+"""Refuse a comparison whose sides are one array, as after two calls that have shared their ``out``.
 
 Users compare large results tile by tile, so only cheap and certain cases count. Two maps of one path do not: the file
 may have been replaced between them.
@@ -6,7 +6,6 @@ may have been replaced between them.
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -16,15 +15,16 @@ import numpy as np
 
 from ..storage import DiskArray
 from ..storage.stored_array import StoredArray
+from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 
-logger = logging.getLogger("cqsa_arrays")
 
-
-def warn_of_same_array(pairs: Iterable[tuple[Any, Any]]) -> None:
-    """Warn once if a result and its reference are the same array, in any of the ``pairs``."""
+def refuse_same_array(pairs: Iterable[tuple[Any, Any]]) -> None:
+    """Raise ArgumentError if a result and its reference are the same array, in any of the ``pairs``."""
     if any(_are_same(out, reference) for out, reference in pairs):
-        logger.warning("an array is compared with itself, which checks nothing. Give each result its own file or array")
+        sentence = "an array is compared with itself, which checks nothing"
+        remedy = "Give each result its own file or array."
+        raise ArgumentError("reference", "the result itself", "another array", remedy, sentence=sentence)
 
 
 def _are_same(first: Any, second: Any) -> bool:

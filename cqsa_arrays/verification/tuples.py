@@ -19,7 +19,7 @@ from .arrays import comparable, compare_arrays, is_integer
 from .block_reading import read_block
 from .coverage import is_only_nan, sum_of
 from .error_report import ErrorReport
-from .same_arrays import warn_of_same_array
+from .same_arrays import refuse_same_array
 from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 
@@ -67,11 +67,11 @@ def has_several_arrays(result: Any, argument: str) -> bool:
 
 
 def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport:
-    """Compare two arrays, or two results of several arrays, by position. Warn of other labels, or the same array."""
+    """Compare two arrays, or two results of several arrays, by position. Raises ArgumentError."""
     if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):
         return compare_tuples(out, reference, tolerance)
     report = compare_arrays(comparable(out, "out"), comparable(reference, "reference"), tolerance)
-    warn_of_same_array([(out, reference)])
+    refuse_same_array([(out, reference)])
     warn_of_labels([(out, reference)])
     return report
 
@@ -103,10 +103,11 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
         else:
             reports.append(compare_arrays(array, expected_array, None))
     if isinstance(out, (tuple, list)) and isinstance(reference, (tuple, list)):
-        warn_of_same_array(zip(out, reference, strict=True))
+        if all(report.passed for report in reports):  # a failure of one array holds, even if another is shared
+            refuse_same_array(zip(out, reference, strict=True))
         warn_of_labels(zip(out, reference, strict=True))
     else:
-        warn_of_same_array([(out, reference)])
+        refuse_same_array([(out, reference)])
     return _joined(reports)
 
 

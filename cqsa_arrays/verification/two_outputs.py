@@ -32,12 +32,12 @@ from .first_array_report import FirstArrayReport
 from .grid_reports import with_grid
 from .output_differences import Differences, OutputComparison, OutputPair
 from .outputs_report import OutputsReport
-from .same_arrays import warn_of_same_array
+from .same_arrays import refuse_same_array
 from .samples import check_sample
 from .sources import read_exactly
 from .tolerance import Tolerance
 from .tuples import compare_results, has_several_arrays, warn_of_labels
-from .unfinished_replacement import warn_of_unfinished_replacement
+from .unfinished_replacement import note_unfinished_replacement
 from .verifiers import verifier_for
 
 # The reference judges this many random rows, besides those that differ.
@@ -64,7 +64,7 @@ def compare_files(
     calls = {name: _call_in(path, locking) for name, path in paths.items()}
     origins = origin_lines(paths.values(), locking=locking)
     for file in dict.fromkeys(split_reference(path)[0] for path in paths.values()):
-        warn_of_unfinished_replacement(file)
+        note_unfinished_replacement(file)
     result_call = calls.get("result")
     reference_call = calls.get("reference")
     for name, path in paths.items():
@@ -135,7 +135,7 @@ def _compare_outputs(
     with ExitStack() as stack:
         pairs = _output_pairs(result, reference, tolerance, stack)
         arrays = [(result.array(pair.name), reference.array(pair.name)) for pair in pairs]
-        warn_of_same_array(arrays)
+        refuse_same_array(arrays)
         warn_of_labels(arrays)
         max_tokens = _max_tokens(reference, pairs[0].other)
         compared = [(pair, pair.differences(max_tokens=max_tokens)) for pair in pairs]

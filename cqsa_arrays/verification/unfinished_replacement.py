@@ -1,4 +1,4 @@
-"""Warn that a check is about to read an older result, which stays in place until ``overwrite`` has replaced it."""
+"""Say that a check is about to read an older result, which stays in place until ``overwrite`` has replaced it."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ from ..system.errors import CqsaError
 logger = logging.getLogger("cqsa_arrays")
 
 
-def warn_of_unfinished_replacement(path: str) -> None:
-    """Warn if the file ``path`` exists, although a job that writes it is unfinished."""
+def note_unfinished_replacement(path: str) -> None:
+    """Log a remark if the file ``path`` exists, although a job that writes it is unfinished."""
     with suppress(CqsaError, OSError):  # a damaged job must not keep the file from being checked
         if not os.path.exists(path) or not is_unfinished(target_of(path)):
             return
         status = call_status(path)
         if not status.finished:
-            logger.warning(
+            logger.info(
                 "%s is an older result: the job that will replace it is unfinished (%.2f%% done). Finish that job, and"
                 " check again", path, 100 * status.share,
             )  # fmt: skip
+
+
+warn_of_unfinished_replacement = note_unfinished_replacement
