@@ -6,7 +6,10 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+
 from .storage import DiskArray, OpenedFile, open_file, open_raw
+from .system.errors import ArgumentError
 from .system.untraced import untraced
 
 
@@ -89,6 +92,8 @@ def open(
     >>> cqsa.open("channels-*.npy").T.shape
     (80, 8)
     """
+    if not isinstance(follow_links, (bool, np.bool_)):
+        raise ArgumentError("follow_links", repr(follow_links), "True or False", "Leave it out for False.")
     if shape is not None or dtype is not None or offset is not None:
         return open_raw(path, shape, dtype, offset=offset, layout=layout)
     return open_file(path, layout=layout, locking=locking, follow_links=follow_links)

@@ -51,7 +51,7 @@ from ..system.disks import absolute_path, can_name_a_file, unambiguous_path
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from ..system.limits import THREADS_VARIABLE, machine_bytes, processors, room_bytes, thread_limit
-from ..system.trace import is_timeline
+from ..system.trace import is_own_timeline, is_timeline
 from ..system.units import format_bytes, parse_bytes, parse_seconds
 from ..system.wording import Choice, Phrase, type_phrase
 from .advice import out_advice
@@ -184,6 +184,10 @@ def check_options(options: object, out: object) -> None:
     check_choice(options.reads, "reads", READS, "'auto' lets the planner choose.")
     check_choice(options.kernel, "kernel", KERNELS, "Leave it out for 'auto'.")
     checked_flag(options.skip, "skip", "Leave it out to skip negligible pairs where that saves time.")
+    for name in ("overwrite", "follow_links", "durable", "restart"):
+        checked_flag(getattr(options, name), name)
+    checked_flag(options.sync, "sync", "Leave it out for True.")
+    check_progress(options.progress)
     check_locking(options.locking)
     check_depth(options.check_inputs)
     checked_integer(options.lanes, "lanes", 1, "Leave it out for a single lane.", MAX_LANES)
@@ -195,7 +199,13 @@ def check_options(options: object, out: object) -> None:
     _check_scratch(options.scratch)
     _check_durable_options(options, out)
     if options.trace is not None:
-        _check_trace(options.trace, out)
+        _check_trace(options.trace, out, overwrite=options.overwrite)
+
+
+def check_progress(progress: object) -> None:
+    """Raise ArgumentError unless ``progress`` is a boolean or None."""
+    if progress is not None:
+        checked_flag(progress, "progress", "Leave it out to see a bar only for long calls.")
 
 
 def _check_scratch(scratch: object) -> None:
@@ -225,14 +235,22 @@ def _check_durable_options(options: Options, out: object) -> None:
         raise ArgumentError("durable", found, "the path of a new file", remedy, sentence=sentence)
 
 
-def _check_trace(path: object, out: object) -> None:
-    """Raise ArgumentError unless ``path`` is a new file or an earlier timeline, and is not the output ``out``."""
+def _check_trace(path: object, out: object, *, overwrite: bool) -> None:
+    """Raise ArgumentError unless ``path`` is a new file or an earlier timeline, and is not the output ``out``.
+
+    The timeline of another program needs ``overwrite``.
+    """
     if not isinstance(path, (str, os.PathLike)) or not os.fspath(path):
         found = shown(path)
     elif isinstance(out, (str, os.PathLike)) and os.path.realpath(path) == os.path.realpath(out):
         found = "the output file"
     elif os.path.lexists(path) and not is_timeline(path):
         found = f"{os.fspath(path)!r}, which exists and is not a timeline"
+    elif os.path.lexists(path) and not (overwrite or is_own_timeline(path)):
+        found = f"{os.fspath(path)}, a timeline of another program"
+        remedy = Phrase.of("Choose another name, or replace it with ", Choice("overwrite", True, rare=True), ".")
+        sentence = f"{os.fspath(path)} is a timeline of another program"
+        raise ArgumentError("trace", found, "the path of a new file", remedy, sentence=sentence)
     elif not os.access(os.path.dirname(path) or ".", os.W_OK):
         found = f"{os.fspath(path)!r}, in a folder that cannot be written"
     else:

@@ -43,7 +43,8 @@ def _with_call_advice(cls: type[T]) -> type[T]:
 class Options:
     """Less common settings of a call. Every operation takes them as ``options``, and the defaults suit most uses.
 
-    Options are immutable. Use ``dataclasses.replace`` to make a changed copy.
+    Options are immutable. Use ``dataclasses.replace`` to make a changed copy. A call refuses flags that are not
+    booleans, such as "False" or 0.
 
     Parameters
     ----------
@@ -121,7 +122,8 @@ class Options:
         more time.
     trace : path, optional
         File in which to record a timeline of what each thread did. Open it with https://ui.perfetto.dev or
-        chrome://tracing, or draw it with ``cqsa plot``.
+        chrome://tracing, or draw it with ``cqsa plot``. It replaces an earlier timeline of this library, but that of
+        another program only with ``overwrite``.
     checkpoint_s, max_time_s : float or str, optional
         Aliases of ``checkpoint`` and ``max_time``. Passing both a name and its alias raises ArgumentError.
 

@@ -25,8 +25,9 @@ from ..storage.coordinates.variable import Variable
 from ..storage.integrity.changes import ChangeWatch
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
 from ..storage.libraries.recomputation import watching_recomputation
+from ..storage.writing.leftovers import remove_leftover
 from ..storage.writing.output import require_output_space
-from ..storage.writing.partfile import PART_SUFFIX, remove_leftover, warn_of_image_name
+from ..storage.writing.partfile import PART_SUFFIX, note_image_name
 from ..storage.writing.target_sink import target_sink
 from ..system.devices import warn_of_cpu
 from ..system.errors import ArgumentError, BudgetError, CopyThreadError, DeviceMemoryError, PageLockError, StorageError
@@ -68,7 +69,7 @@ T = TypeVar("T")
 def run_call(request: Request) -> dict[str, Any]:
     """Run a call, and return its results by name. A small call like an earlier one skips the checks and the plan."""
     request, restore_batches = merged_batches(checked_request(request))
-    warn_of_image_name(request.out)
+    note_image_name(request.out)
     description = describe_call(request)
     results = None
     if description is not None:
@@ -251,7 +252,7 @@ def work_on(
     the job finished reads the result to warn of missing values. On a cluster, the caller does that.
     """
     request = checked_request(request)
-    warn_of_image_name(request.out)
+    note_image_name(request.out)
     with watching_recomputation(), ExitStack() as opened:
         passes = check_call(request, opened)
         check_likely_mistakes(request, passes)

@@ -141,7 +141,7 @@ def remove_job(folder: JobFolder, job: JobRecord) -> None:
     """Remove a finished or dropped job. Any process may do so, any number of times."""
     paths = job.paths(folder)
     with as_storage_error(f"{folder.path} cannot be removed"):
-        if paths.scratch != paths.directory:  # first, because only the record says where the states are
+        if job.owns_scratch_states(folder):  # first, because only the record says where the states are
             remove_states(paths.scratch, job.key)
         # Fails if another process was first: a job's directory is removed before the next job can begin.
         rename_if_present(folder.record, paths.ended)
@@ -315,7 +315,7 @@ def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: 
 def drop_call(out: str, stop: Stop, *, overwrite: bool) -> None:
     """Like ``drop``, for the job of ``out`` and any earlier passes. The record of the call may be damaged."""
     drop(JobFolder(out), stop, overwrite=overwrite)
-    for jobs in _jobs_of_calls(out).values():
+    for jobs in jobs_of_calls(out).values():
         for job in jobs:
             drop(job, stop, overwrite=True)
     if os.path.isfile(record_path(out)):
@@ -338,7 +338,7 @@ def remove_ended_passes(out: str) -> None:
             host.rename(record_path(out), os.path.join(record.directory, "ended"))
             sync_directory(folder)
     # List first: a directory is made after its record, so if there is no record afterwards, all these are unused.
-    calls = _jobs_of_calls(out)
+    calls = jobs_of_calls(out)
     if exists_now(record_path(out)):  # a call is unfinished, or has just begun
         return
     for directory, jobs in calls.items():
@@ -351,7 +351,7 @@ def remove_ended_passes(out: str) -> None:
     remove_files(folder, re.compile(rf"call\.new-{NAME}"))  # temporary names of the record
 
 
-def _jobs_of_calls(out: str) -> dict[str, list[JobFolder]]:
+def jobs_of_calls(out: str) -> dict[str, list[JobFolder]]:
     """The jobs of earlier passes, by the directory of their call."""
     calls = {}
     for directory in glob(f"{record_path(escape(out))}-{'[0-9a-f]' * 16}"):

@@ -267,7 +267,7 @@ def _create_job(setup: Setup) -> None:
         try:
             if not _create_job_directory(setup, job, paths.directory):
                 return  # another process, which considered this one gone, has removed the directory
-            remove_leftover(setup.out + PART_SUFFIX)
+            remove_leftover(setup.out + PART_SUFFIX, of_job=True)
             if not (remove_other_jobs(folder, paths.directory) and link_once(paths.record, folder.record)):
                 return  # another process has begun the job first
         except FileNotFoundError:
@@ -300,7 +300,7 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
     spec = setup.output
     new = JobPaths(f"{directory}.new")
     with suppress(FileExistsError):  # the call succeeded, but its reply was lost
-        os.mkdir(new.directory)
+        os.mkdir(new.directory, host.allowed_bits(setup.out))
     try:
         coordinates = spec.find_coordinates()
         attributes = {**spec.attributes, **hash_attributes(job.coordinates_hash), "job": job.mark}
@@ -354,6 +354,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         deal=plan.deal,  # how tasks are assigned to lanes
         coordinates_hash=setup.coordinates_hash(),
         held_values_hash=setup.held_values_hash,
+        first_out=absolute_path(setup.out) if setup.scratch else "",
     )
 
 

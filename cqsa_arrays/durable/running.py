@@ -21,6 +21,7 @@ from .records.call_record import other_job_error, unfinished_passes
 from .records.folder import Listing, list_files
 from .records.job_record import read_job_record
 from .records.record_file import GONE, damaged, exists_now, failed, link_once
+from .restart import restart
 from .setup import Setup, Share
 from .workers.attempt import newest_checkpoint_now, read_checkpoint
 from .workers.claims import Observer, Worker
@@ -110,10 +111,9 @@ def _awaits_its_name(setup: Setup) -> bool:
 
 def _prepare_output_path(setup: Setup, stop: Stop) -> None:
     """Drop an existing job if a restart was asked for. Raises ArgumentError if the output may not be created."""
+    setup.folder.check_path_lengths(setup.plan.lanes, setup.scratch, restarts=setup.restart)
     if setup.restart:
-        setup.check_target()
-        ending.drop_call(setup.out, stop, overwrite=setup.overwrite)
-    setup.folder.check_path_lengths(setup.plan.lanes, setup.scratch)
+        restart(setup, stop, [setup.plan])
     if setup.call is None:
         if unfinished_passes(setup.out):
             raise other_job_error(setup.out)

@@ -44,7 +44,7 @@ class DiskArray:
 
     Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. If
     the data is contiguous in one file, and its disk supports memory maps, a slice is a read-only view of such a map.
-    Otherwise it is a copy. ``np.asarray`` gives the same live view as a slice. A contiguous array that was sliced keeps
+    Otherwise it is a copy. ``np.asarray`` always copies. A contiguous array that was sliced keeps
     its map, and with it a file descriptor and address space, until it and its views are deleted.
 
     Pickling stores only the location of the data, so the array can be sent to any process that can read the same files.
@@ -201,7 +201,11 @@ class DiskArray:
         return Gatherer(self.stored, partial(self.stored.unchanged_part, inodes=not self._is_from_pickle), self.locking)
 
     def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
-        return np.array(self[...], dtype=dtype, copy=copy)
+        values = self[...]
+        # A view would be lost when its file is written, as by np.save under the same name.
+        if copy is None and not values.flags.writeable:
+            copy = True
+        return np.array(values, dtype=dtype, copy=copy)
 
     def __repr__(self) -> str:
         if self.stored.unreadable is not None:

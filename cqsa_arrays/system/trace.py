@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import threading
 from collections import deque
 from collections.abc import Iterator
@@ -25,6 +26,9 @@ MAX_SPANS = 100_000
 Span = tuple[str, int | str, int, int]
 now = host.now_ns
 _FILE_PREFIX = b'{"traceEvents"'
+# The format is common to many profilers, but not the order of its fields.
+_OWN_START = re.compile(rb'{"traceEvents": \[(\]|{"ph": "M", "name": "thread_name", "pid": \d+, "tid": 1, "args")')
+_OWN_END = b'], "displayTimeUnit": "ms"}'
 
 
 class Recorder:
@@ -92,11 +96,20 @@ def recorded(path: str | os.PathLike[str] | None) -> Iterator[None]:
 
 
 def is_timeline(path: str | os.PathLike[str]) -> bool:
-    """Return whether ``path`` is a file that ``recorded`` has written."""
+    """Return whether ``path`` begins like a timeline of any program."""
     if not os.path.isfile(path):
         return False
     with open(path, "rb") as file:
         return file.read(len(_FILE_PREFIX)) == _FILE_PREFIX
+
+
+def is_own_timeline(path: str | os.PathLike[str]) -> bool:
+    """Return whether ``recorded`` has written the file ``path``."""
+    with open(path, "rb") as file:
+        if not _OWN_START.match(file.read(128)):
+            return False
+        file.seek(max(os.path.getsize(path) - len(_OWN_END), 0))
+        return file.read() == _OWN_END
 
 
 def _timeline(recorder: Recorder) -> dict[str, object]:

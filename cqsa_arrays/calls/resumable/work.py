@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
-from ...durable.ending import drop_call, remove_ended_passes, remove_remains
+from ...durable.ending import remove_ended_passes, remove_remains
 from ...durable.opening import check_same_problem, other_device_error
 from ...durable.provenance.finished import is_result_of, refuse_other_result
 from ...durable.provenance.inputs import KnownInput, read_known_inputs
@@ -29,6 +29,7 @@ from ...durable.records.call_record import (
 )
 from ...durable.records.job_record import read_job_record
 from ...durable.records.record_file import damaged, exists_now, failed
+from ...durable.restart import restart
 from ...durable.setup import BEGIN
 from ...durable.workers.free_lanes import NO_WORK
 from ...durable.workers.waiting import Wait
@@ -242,10 +243,10 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
 
         added_characters = len(pass_path(f"{record_path('')}-{'0' * 16}", len(passes) - 2))
         lanes = max(job.plan.lanes for job in passes)
-        last.folder.check_path_lengths(lanes, last.scratch, added_characters=added_characters)
+        last.folder.check_path_lengths(lanes, last.scratch, added_characters=added_characters, restarts=last.restart)
 
         # Begin a new call, unless one is unfinished or its result exists.
-        if not request.resumes and _make_room(last, input_paths(inputs), stop):
+        if not request.resumes and _make_room(passes, last, input_paths(inputs), stop):
             _require_space(passes, out)
             sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
             watch.add_cheap_hashes([job.plan for job in passes], hash_limit_s(share, stop))
@@ -269,11 +270,14 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
         return record, last
 
 
+def _earlier_bytes(passes: list[Job]) -> int:
+    return sum(output.size_bytes for job in passes[:-1] for output in job.outputs)
+
+
 def _require_space(passes: list[Job], out: str) -> None:
     """Raise StorageError now if a later pass would lack room for its output. Earlier outputs stay until the end."""
-    earlier_bytes = sum(output.size_bytes for job in passes[:-1] for output in job.outputs)
     try:
-        require_output_space(out, passes[-1].outputs, earlier_bytes)
+        require_output_space(out, passes[-1].outputs, _earlier_bytes(passes))
     except StorageError:
         if unfinished_passes(out) is None:  # otherwise another process has just begun the call, and taken some of it
             raise
@@ -307,7 +311,7 @@ def _has_settings(record: PassesRecord) -> bool:
     return False
 
 
-def _make_room(last: Setup, inputs: list[str], stop: Stop) -> bool:
+def _make_room(passes: list[Job], last: Setup, inputs: list[str], stop: Stop) -> bool:
     """Remove what is in the way of a new call. Return False if a call is unfinished, or the result exists already."""
     out = last.out
     folder = last.folder
@@ -315,7 +319,7 @@ def _make_room(last: Setup, inputs: list[str], stop: Stop) -> bool:
         folder.refuse_inputs(inputs, suffix)
     if last.restart:
         check_target(out, inputs, overwrite=last.overwrite, of_job=True)
-        drop_call(out, stop, overwrite=last.overwrite)
+        restart(last, stop, [job.plan for job in passes], _earlier_bytes(passes))
     # Look for a job before and after the record, because another process may begin or end the last pass meanwhile.
     had_job = folder.exists
     if unfinished_passes(out) is not None:

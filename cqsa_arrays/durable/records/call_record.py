@@ -14,6 +14,7 @@ from ...storage.writing.partfile import PASSES_SUFFIX
 from ...system.disks import sync_directory
 from ...system.earlier_releases import Quirks
 from ...system.errors import OR_START_OVER, ArgumentError
+from ...system.platforms import host
 from ...system.wording import Phrase
 from ...version import __version__
 from .folder import KEY, MAX_RETRIES, JobFolder
@@ -87,7 +88,7 @@ class PassesRecord:
         """Begin the call, unless another process has begun one."""
         for _ in range(MAX_RETRIES):
             with suppress(FileNotFoundError):  # another process has removed the empty folder
-                os.makedirs(self.out + PASSES_SUFFIX, exist_ok=True)
+                os.makedirs(self.out + PASSES_SUFFIX, host.allowed_bits(self.out), exist_ok=True)
                 write_record_once(record_path(self.out), fields_of(self))
                 return
 

@@ -16,6 +16,7 @@ from ...storage.writing.path_limit import check_path_length
 from ...storage.zarr.output import LINKS, NEW_STORE, REPLACED_STORE
 from ...system.disks import remove_if_present
 from ...system.errors import ArgumentError, StorageError, as_storage_error
+from ...system.platforms import host
 from ...system.wording import Call, Phrase
 from .record_file import refresh_names
 
@@ -129,7 +130,7 @@ class JobFolder:
         """Create the folder if it does not exist. Raises StorageError on failure, or if it contains foreign files."""
         with as_storage_error(self.path, "The job keeps its files there."):
             with suppress(FileExistsError):
-                os.mkdir(self.path)
+                os.mkdir(self.path, host.allowed_bits(self.out))
             names = [name for name in os.listdir(self.path) if not name.startswith(".")]  # not .nfs... or .DS_Store
         foreign = [name for name in names if not (FOLDER_FILE.fullmatch(name) or OLD_FILE.fullmatch(name))]
         if foreign:
@@ -146,13 +147,15 @@ class JobFolder:
                 sentence = f"the input {path} is inside the job folder of {self.out}"
                 raise ArgumentError("out", found, "another output", remedy, sentence=sentence)
 
-    def check_path_lengths(self, lanes: int, scratch: str | None, *, added_characters: int = 0) -> None:
+    def check_path_lengths(
+        self, lanes: int, scratch: str | None, *, added_characters: int = 0, restarts: bool = False
+    ) -> None:
         """Raise ArgumentError if the system would refuse the longest path of a job, which is that of a state file.
 
         ``added_characters`` is how much longer the output of an earlier pass is than ``out``. A job that has begun
-        is not checked: it may get by with shorter names.
+        is not checked unless it ``restarts``: it may get by with shorter names.
         """
-        if self.exists or os.path.exists(os.path.join(self.out + PASSES_SUFFIX, "call")):
+        if not restarts and (self.exists or os.path.exists(os.path.join(self.out + PASSES_SUFFIX, "call"))):
             return
         key = "0" * 16
         states = os.sep + JobPaths("", key).states(lanes - 1, "10-01234567")  # under the tenth claim of the lane

@@ -37,7 +37,8 @@ class JobRecord:
     device. ``arithmetic`` and ``deal`` are those of the plan. The last ``cpu_lanes`` of the lanes are for processors
     with the instruction set ``cpu_arithmetic``, beside a GPU. A job with full hashes of its inputs also has the
     ``coordinates_hash`` of the coordinates that it has copied from them. A job of ``map_rows`` has the
-    ``held_values_hash`` of the function that it began with.
+    ``held_values_hash`` of the function that it began with. A job with ``states`` has the ``first_out``, the output
+    that it was begun for, by which a copy of the job finds the original.
     """
 
     mark: str
@@ -62,6 +63,7 @@ class JobRecord:
     deal: str = BALANCED
     coordinates_hash: str = ""
     held_values_hash: str = ""
+    first_out: str = ""
 
     @property
     def is_of_another_release(self) -> bool:
@@ -110,6 +112,14 @@ class JobRecord:
             self, device=plan.device, arithmetic=plan.arithmetic, identity=plan.identity, chosen=choice(plan),
             request=dict(request), moves=self.moves + 1, cpu_lanes=0, cpu_arithmetic="",
         )  # fmt: skip
+
+    def owns_scratch_states(self, folder: JobFolder) -> bool:
+        """Whether the job in ``folder`` has states in a scratch directory, and is no copy of a job that needs them."""
+        if self.first_out:
+            original = JobFolder(self.first_out).job_directory(self.key)
+            with suppress(OSError):  # the job was moved, or the original has ended
+                return os.path.samefile(original, folder.job_directory(self.key))
+        return bool(self.states)
 
     def require_scratch(self, folder: JobFolder) -> None:
         """Raise StorageError if the scratch directory with the job's states is gone."""
@@ -176,6 +186,7 @@ def parse_job(fields: Fields) -> JobRecord:
         deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
         coordinates_hash=fields.text("coordinates_hash", "[0-9a-f]*") if "coordinates_hash" in fields.found else "",
         held_values_hash=fields.text(HELD_VALUES_HASH, "[0-9a-f]*") if HELD_VALUES_HASH in fields.found else "",
+        first_out=fields.file_name("first_out", _ABSOLUTE_PATH_OR_EMPTY) if "first_out" in fields.found else "",
         **_device_fields(fields),
     )
 

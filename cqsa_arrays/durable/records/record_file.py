@@ -92,10 +92,10 @@ def _format_of(facts: Mapping[str, Any]) -> int:
     return PARTS_FORMAT if has_new_form else FORMAT
 
 
-def create_unique(path: str) -> int:
+def create_unique(path: str, allowed_bits: int = 0o777) -> int:
     """Create a file whose name no other process uses, and return its descriptor."""
     try:
-        return host.open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+        return host.open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666 & allowed_bits)
     except FileExistsError:
         if os.stat(path).st_size:
             raise

@@ -21,19 +21,22 @@ from .folder import ATTEMPT, STATES, JobPaths
 from .record_file import create_unique
 
 
-def require_space(directory: str, plan: Plan) -> None:
-    """Raise StorageError if the disk has no space for the states of one lane, or of all if they are merged."""
+def require_space(directory: str, plan: Plan, other_bytes: int = 0) -> None:
+    """Raise StorageError if the disk has no space for the states of one lane, or of all if they are merged.
+
+    Other files take ``other_bytes`` more before then, or free that much if it is negative.
+    """
     needed = plan.durability.disk_bytes if plan.durability else 0
     try:
-        require_free_space(directory, needed)
+        require_free_space(directory, needed + other_bytes)
     except OSError as error:
         raise _no_space_error(os.path.join(directory, ""), needed, error) from error
 
 
-def make_states(path: str, plan: Plan, lane: int) -> StateFile:
+def make_states(path: str, plan: Plan, lane: int, allowed_bits: int = 0o777) -> StateFile:
     """Create a state file and reserve its disk space. Without space, remove it and raise StorageError."""
     try:
-        descriptor = create_unique(path)
+        descriptor = create_unique(path, allowed_bits)
     except OSError as error:
         raise _no_space_error(path, 0, error) from error
     states = _state_file(RawFile.of_descriptor(descriptor, "states"), plan, lane)

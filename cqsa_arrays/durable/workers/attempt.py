@@ -26,18 +26,20 @@ class Attempt:
     """An attempt at a lane that continues from the checkpoint ``record``, often of another attempt. A context manager.
 
     ``claim`` is the number of the claim under which it runs. ``ended`` names attempts that had ended before ``record``
-    was found to be the newest checkpoint.
+    was found to be the newest checkpoint. ``allowed_bits`` limit the permissions of a new state file.
     """
 
     def __init__(
-        self, paths: JobPaths, plan: Plan, record: LaneRecord, claim: int, ended: Collection[str] = ()
-    ) -> None:
+        self, paths: JobPaths, plan: Plan, record: LaneRecord, claim: int, ended: Collection[str] = (),
+        allowed_bits: int = 0o777,
+    ) -> None:  # fmt: skip
         self.name = new_attempt_name(claim)
         self.claim = claim
         self._paths = paths
         self._plan = plan
         self.record = record
         self._ended = ended
+        self._allowed_bits = allowed_bits
         self._is_successor = False  # whether it has taken the right to adopt the old state file
         self._commits = 0
         self._may_have_checkpoint = False
@@ -52,7 +54,7 @@ class Attempt:
             undo.callback(self._remove_states)
             lane = self.record.lane
             adopted = self._adopt_states()
-            self.states = adopted or make_states(self._states_path, self._plan, lane)
+            self.states = adopted or make_states(self._states_path, self._plan, lane, self._allowed_bits)
             undo.callback(self.states.close)
             if self.record.versions and not adopted:
                 with closing(open_states(self._old_states_path, self._plan, lane)) as old_states:

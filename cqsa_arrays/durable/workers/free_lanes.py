@@ -11,6 +11,7 @@ from ...engine.schedule import Schedule
 from ...planner import Plan
 from ...system.disks import sync_directory
 from ...system.errors import ArgumentError
+from ...system.platforms import host
 from ...system.units import counted
 from ..ending import JobEnded, require_active
 from ..open_job import HeldByOthers, OpenJob
@@ -117,9 +118,10 @@ def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> Run
         # Verify the rows that the lane has committed, so that damage is found before more work is done.
         with closing(opened.reopen_output()) as output_now:
             opened.committed_output([record]).check(output_now, plan.chosen.residency.threads, opened.stop.check)
+        allowed_bits = host.allowed_bits(opened.setup.name, paths.scratch)
         with ExitStack() as stack:
             try:
-                attempt = stack.enter_context(Attempt(paths, plan, record, claim, ended))
+                attempt = stack.enter_context(Attempt(paths, plan, record, claim, ended, allowed_bits))
             except OSError:
                 if newest_checkpoint_now(paths, plan, lane, opened.list_afresh(), opened.list_afresh) == record:
                     raise  # no newer checkpoint explains the error

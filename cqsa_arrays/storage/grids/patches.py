@@ -6,6 +6,7 @@ import operator
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from numbers import Number
 from typing import Any
 
 import numpy as np
@@ -86,6 +87,18 @@ class Patches(SourceMaker):
         if copy is False:
             raise ValueError("patches are not stored, so they cannot be viewed without a copy")
         return np.asarray(self[...], dtype)
+
+    def __eq__(self, other: object) -> Any:
+        if not isinstance(other, Number):
+            return NotImplemented  # a NumPy array then makes the comparison
+        return self.__array_ufunc__(np.equal, "__call__", self, other)
+
+    def __ne__(self, other: object) -> Any:
+        if not isinstance(other, Number):
+            return NotImplemented
+        return self.__array_ufunc__(np.not_equal, "__call__", self, other)
+
+    __hash__ = object.__hash__  # defining __eq__ would remove it
 
     def __invert__(self) -> Mask:
         return ~as_mask(self)

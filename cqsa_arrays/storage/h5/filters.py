@@ -1,4 +1,4 @@
-"""Find the HDF5 filters, such as compression, that a dataset needs but that are not installed."""
+"""Find the HDF5 filters, such as compression, that a dataset needs but that are not installed or lossy."""
 
 from __future__ import annotations
 
@@ -18,6 +18,14 @@ _NAMES = {
 """Names from The HDF Group's registry of filters that scientific files use."""
 
 _IN_HDF5PLUGIN = {307, 32001, 32004, 32008, 32013, 32015, 32017, 32018, 32024, 32026, 32028, 32033}
+_LOSSLESS = {1, 2, 3, 4, 5, 305, 307, 32000, 32001, 32002, 32003, 32004, 32008, 32009, 32015, 32026}
+
+
+def lossy_filter(dataset: h5py.Dataset) -> str | None:
+    """Return the name of a filter of ``dataset`` that is not known to keep all values; None if it has none."""
+    properties = dataset.id.get_create_plist()
+    codes = (properties.get_filter(index)[0] for index in range(properties.get_nfilters()))
+    return next((_NAMES.get(code, str(code)) for code in codes if code not in _LOSSLESS), None)
 
 
 def missing_filters(dataset: h5py.Dataset) -> str | None:

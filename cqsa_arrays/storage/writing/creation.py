@@ -29,6 +29,7 @@ from ..flat import flat_file, npy, safetensors
 from ..flat.array import FlatArray, check_end
 from ..opening.signatures import WRITE_AGAIN
 from ..stored_array import Output
+from .leftovers import needs_mark, write_mark
 
 if TYPE_CHECKING:
     from ..h5 import create as hdf5
@@ -57,13 +58,13 @@ def has_named_dimensions(path: str) -> bool:
 
 def create_contiguous(
     part: str, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
-    *, sync: bool, coordinates: Sequence[Variable] = (),
+    *, sync: bool, coordinates: Sequence[Variable] = (), allowed_bits: int = 0o777,
 ) -> list[int]:  # fmt: skip
     """Create the file ``part`` in the format of ``extension``, and return the byte offsets of its ``outputs``.
 
     ``links`` are further names of datasets, and only HDF5 has them and the ``coordinates``. On return, all but the
     elements of the outputs is on disk if ``sync``. If the disk is full, raises StorageError with the size needed.
-    After an error or an interrupt, no file is left.
+    After an error or an interrupt, no file is left. The file has no permissions but ``allowed_bits``.
     """
     size_bytes = sum(output.size_bytes for output in outputs)
     if extension not in FLAT_FORMATS:
@@ -71,7 +72,7 @@ def create_contiguous(
     try:
         require_free_space(os.path.dirname(part), size_bytes)
         with ExitStack() as undo:
-            descriptor = host.open_file(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
+            descriptor = host.open_file(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666 & allowed_bits)
             undo.callback(host.remove, part)  # O_EXCL ensures that the file is ours
             with open(descriptor, "wb", buffering=0):  # only to close the descriptor
                 if extension in FLAT_FORMATS:
@@ -81,6 +82,8 @@ def create_contiguous(
                         part, outputs, attributes, links, partial(_allocate, descriptor), coordinates,
                         is_netcdf=extension in NETCDF_EXTENSIONS,
                     )  # fmt: skip
+                if needs_mark(attributes):
+                    write_mark(descriptor, os.SEEK_END)
                 if sync:
                     host.sync_file(descriptor)
                     sync_directory(os.path.dirname(part))
@@ -96,6 +99,7 @@ def _allocate(descriptor: int, output: Output, offset: int) -> None:
     A write beyond the end makes NTFS and exFAT fill the gap with zeros, in one call that cannot be interrupted.
     """
     try:
+        write_mark(descriptor, os.SEEK_SET)  # the header comes last, and the process may be killed before
         reserve(descriptor, offset, offset + output.size_bytes)
     except OSError:
         with suppress(OSError):

@@ -6,7 +6,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from copy import copy
 from dataclasses import dataclass
 from typing import Any, Protocol, Self
@@ -15,7 +15,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.disks import mark_in_use, sync_directory
-from ...system.errors import ArgumentError, StorageError
+from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
 from ..coordinates.variable import Variable
 from ..dtypes import NAMES, SUPPORTED, copy_elements
@@ -24,7 +24,8 @@ from ..rows import JOINED_BYTES, Rows, paged_pieces
 from ..stored_array import Output
 from ..zarr import output as zarr_output
 from .creation import contiguous_offsets, create_contiguous, extension_of, require_room
-from .partfile import PART_SUFFIX, check_netcdf_dtype, check_target, remove_leftover
+from .leftovers import remove_leftover, remove_mark
+from .partfile import PART_SUFFIX, check_netcdf_dtype, check_target
 
 
 class Sink(Protocol):
@@ -104,8 +105,9 @@ class OutputFile:
         The ``coordinates`` go into an HDF5 file at once, and into a Zarr store when ``finish`` makes it.
         ``inputs`` are paths that must not be overwritten. An existing file is refused without ``overwrite``, and is not
         changed before ``finish``. ``part`` is the name of the unfinished file of a job that can be resumed. Without
-        ``sync`` the file is never flushed. Raises ArgumentError for a path that cannot be an output, or that has an
-        unfinished job if ``part`` is not given; StorageError if the disk is full, leaving no file.
+        ``sync`` the file is never flushed. It is no more readable than a file that it is to replace.
+        Raises ArgumentError for a path that cannot be an output, or that has an unfinished job if ``part`` is not
+        given; StorageError if the disk is full, leaving no file.
         """
         path = os.fspath(path)
         is_of_job = part is not None
@@ -120,7 +122,10 @@ class OutputFile:
             zarr_output.require_space(part, sum(output.size_bytes for output in outputs))
             attributes = {**attributes, zarr_output.DIMENSIONS: [output.dimensions for output in outputs]}
         extension = extension_of(path)
-        offsets = create_contiguous(part, extension, outputs, attributes, links, sync=sync, coordinates=coordinates)
+        allowed_bits = host.allowed_bits(path)
+        offsets = create_contiguous(
+            part, extension, outputs, attributes, links, sync=sync, coordinates=coordinates, allowed_bits=allowed_bits
+        )
         output_file = cls(path, part, outputs, offsets, overwrite=overwrite, write=True)
         output_file._coordinates = coordinates
         with ExitStack() as undo:
@@ -178,11 +183,11 @@ class OutputFile:
         Raises StorageError, leaving the ``.part`` file, if another run has replaced that file, or if ``path`` exists by
         now and must not be overwritten.
         """
-        self.file.sync()
-        self._require_own_part()
         if zarr_output.is_zarr_name(self.path):
             self._finish_store()
             return
+        self._mark_as_complete()
+        self._require_own_part()
         if os.path.exists(self.path) and not self._overwrite:
             self.file.close()  # so that ``abandon`` does not remove it
             raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
@@ -199,15 +204,24 @@ class OutputFile:
         if not self.file.is_temporary:
             sync_directory(os.path.dirname(self.path))
 
+    def _mark_as_complete(self) -> None:
+        """Flush the file without its mark, so that no later call takes it for a leftover."""
+        with as_storage_error(self.part):
+            remove_mark(self.file.descriptor)
+        self.file.sync()
+
     def _require_own_part(self) -> None:
         if not self.file.is_at(self.part):
             raise StorageError(f"{self.part} was replaced during the run. Do two runs have the same output?")
 
     def _finish_store(self) -> None:
         """Copy the file to a Zarr store, publish that, and remove the file. It stays if the disk fails or is full."""
+        self.file.sync()
+        self._require_own_part()
         staging = f"{self.part}.new-{secrets.token_hex(4)}"
         try:
-            os.makedirs(os.path.join(staging, zarr_output.NEW_STORE))
+            os.mkdir(staging, host.allowed_bits(self.path))
+            os.mkdir(os.path.join(staging, zarr_output.NEW_STORE))
             zarr_output.write_coordinates(self.part, staging, self._coordinates)
             zarr_output.write_store(self.part, staging)
             self._require_own_part()
@@ -216,6 +230,8 @@ class OutputFile:
             sync_directory(os.path.dirname(self.path))
         except OSError as error:
             self._require_own_part()
+            with suppress(StorageError):  # the first error is the one to report
+                self._mark_as_complete()
             self.file.close()
             remedy = f"The result is {self.part}, an .npy file: rename it."
             raise StorageError(f"{self.path} cannot be written: {error.strerror or error}. {remedy}") from error
@@ -297,14 +313,16 @@ def _write_joined(file: Writer, rows: Rows, batch: Range, heads: Range, block: n
         del stored  # before the next one is allocated
 
 
-def require_output_space(path: str, outputs: Sequence[Output], other_bytes: int = 0) -> None:
+def require_output_space(path: str, outputs: Sequence[Output], other_bytes: int = 0, *, freed_bytes: int = 0) -> None:
     """Raise StorageError unless the disk of ``path`` has room for a file of ``outputs``, and for ``other_bytes``.
 
-    It is for calls that work long before ``OutputFile.create``, which compares again.
+    It is for calls that work long before ``OutputFile.create``, which compares again. Before that, the caller
+    removes files of ``freed_bytes``.
     """
     part = path + PART_SUFFIX
     size_bytes = sum(output.size_bytes for output in outputs)
     if zarr_output.is_zarr_name(path):  # a store is copied from a file at the end
-        zarr_output.require_space(part, size_bytes)  # its error says so
+        if not freed_bytes:
+            zarr_output.require_space(part, size_bytes)  # its error says so
         size_bytes *= 2
-    require_room(part, size_bytes + other_bytes)
+    require_room(part, size_bytes + other_bytes - freed_bytes)

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import glob
 import logging
 import os
-import shutil
-import stat
 from collections.abc import Sequence
 from contextlib import suppress
 
 import numpy as np
 
-from ...system.disks import SEPARATORS, absolute_path, can_name_a_file, is_in_use
+from ...system.disks import SEPARATORS, absolute_path, can_name_a_file
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Call, Choice, Phrase
@@ -22,6 +19,7 @@ from ..zarr import output as zarr_output
 from ..zarr.output import is_zarr_name
 from ..zarr.store import enclosing_store
 from .creation import FLAT_FORMATS, extension_of, is_netcdf_name
+from .leftovers import check_part
 from .path_limit import check_path_length
 
 logger = logging.getLogger("cqsa_arrays")
@@ -145,6 +143,8 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
     if is_taken(path) and not overwrite:
         remedy = Phrase.of("Choose another name, or replace it with ", Choice("overwrite", True, rare=True), ".")
         raise ArgumentError("out", f"{path}, which exists", "a new file", remedy, sentence=f"{path} already exists")
+    if not of_job:
+        check_part(path + PART_SUFFIX, of_job=False)
 
 
 def refuse_inputs(path: str, inputs: Sequence[str]) -> None:
@@ -165,8 +165,8 @@ def _refuse_input_file(path: str, inputs: Sequence[str]) -> None:
         raise ArgumentError("out", found, "another file", "Choose another name.", sentence=sentence)
 
 
-def warn_of_image_name(out: object) -> None:
-    """Warn if ``out`` is the path of an output that is about to be begun, and has the extension of an image format."""
+def note_image_name(out: object) -> None:
+    """Log a remark if ``out`` names an output that is about to be begun, and has the extension of an image format."""
     if not isinstance(out, str):
         return
     image_format = format_of_name(out)
@@ -175,7 +175,10 @@ def warn_of_image_name(out: object) -> None:
     if names_other_format(out) or format_of_file(out) is not None:  # these are refused
         return
     text = "%s will be an HDF5 file, although its name says %s. To get that format, save the result with %s"
-    logger.warning(text, out, image_format.name, image_format.library)
+    logger.info(text, out, image_format.name, image_format.library)
+
+
+warn_of_image_name = note_image_name
 
 
 def is_taken(path: str) -> bool:
@@ -230,21 +233,3 @@ def _check_replaceable_file(path: str) -> None:
         found = f"{path}, which is {image_format.description}"
         sentence = f"{path} is {image_format.description}, which an output never replaces"
         raise ArgumentError("out", found, "a new file", remedy, sentence=sentence)
-
-
-def remove_leftover(part: str) -> None:
-    """Remove the unfinished file that an earlier run left at ``part``, and any Zarr store begun from it."""
-    if os.path.lexists(part):
-        if not stat.S_ISREG(os.lstat(part).st_mode):
-            remedy = "Remove it, or choose another name."
-            found = f"{part}, which is not a regular file"
-            sentence = f"the unfinished output needs the name {part}, but that exists and is not a regular file"
-            raise ArgumentError("out", found, "nothing or an unfinished output", remedy, sentence=sentence)
-        if is_in_use(part):
-            found = f"{part}, which another call is writing"
-            sentence = f"another call is writing {part}"
-            remedy = "Wait for that call, or choose another name."
-            raise ArgumentError("out", found, "a new file", remedy, sentence=sentence)
-        host.remove(part)
-        for staging in glob.glob(f"{glob.escape(part)}.new-{'[0-9a-f]' * 8}"):
-            shutil.rmtree(staging, ignore_errors=True)

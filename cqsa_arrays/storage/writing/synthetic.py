@@ -28,7 +28,7 @@ from ..rows import Rows
 from ..stored_array import Output
 from .creation import FLAT_FORMATS, NETCDF_EXTENSIONS, extension_of, require_room
 from .output import OutputFile
-from .partfile import target_of, warn_of_image_name
+from .partfile import note_image_name, target_of
 
 BLOCK_TOKENS = 256
 """Tokens generated from one state of the random generator. Never change this: it would change the numbers of every
@@ -165,7 +165,7 @@ def make_inputs(
         found = f"{path}, which has the extension of another format"
         sentence = f"{path} has the extension of another format, but only HDF5 files can be made"
         raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.", sentence=sentence)
-    warn_of_image_name(path)
+    note_image_name(path)
     links = {"/k": "/q", "/v": "/q"} if spec.shared else {}  # further names of the one dataset
     create = partial(OutputFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
     written_bytes = 0

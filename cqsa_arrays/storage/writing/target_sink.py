@@ -6,7 +6,7 @@ Short sequences are written many heads and batch entries at a time, with or with
 
 On a disk with little room, the file shrinks before a box is written, so the file and the array together need no more
 than the uncompressed result. If even that is too much for a local disk, rows go straight to the array, which then
-rewrites its chunks.
+rewrites its chunks. A lossy filter would round them each time, so such an array is refused then.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
-from ...system.errors import as_storage_error
+from ...system.errors import StorageError, as_storage_error
+from ...system.wording import Choice
 from ..dtypes import copy_elements
 from ..grids.boxes import boxes_of
 from ..rows import JOINED_BYTES
@@ -53,8 +54,8 @@ _ELEMENT_COUNT = np.dtype(np.int64)
 # What the libraries raise if a disk is full, a file is closed, or a filter fails.
 _WRITE_ERRORS = (OSError, RuntimeError, ValueError, KeyError)
 _NO_ROOM_WARNING = (
-    "%s has no room for the unfinished chunks of out, so each is written several times. That is slower, and a lossy"
-    " filter rounds each time. To avoid it, choose a scratch directory with more room."
+    "%s has no room for the unfinished chunks of out, so each is written several times. That is slower. To avoid it,"
+    " choose a scratch directory with more room."
 )
 
 
@@ -228,6 +229,16 @@ class _ChunkWriter(_Writer):
         self._files = open_slot_files(scratch, len(self._collected), self._grid.box_sizes_bytes, stack)
         self._is_collecting = True
 
+    def require_lossless(self, full_folder: str) -> None:
+        """Raise StorageError if the elements of a chunk may change when it is written again."""
+        name = self._target.lossy_filter()
+        if name is not None:
+            raise StorageError(
+                f"{full_folder} has no room for the unfinished chunks of {self._target.label}, and its filter {name}"
+                " may round them several times. Name a directory with more room: ", Choice("scratch", ..., rare=True),
+                ".",
+            )  # fmt: skip
+
     def stop_collecting(self) -> None:
         """Write the unfinished boxes as they are, and from now on all rows as they come."""
         self._is_collecting = False
@@ -247,17 +258,7 @@ class _ChunkWriter(_Writer):
             if self._is_collecting:
                 self._collect(part, part_rows)
             else:
-                self._write_through(part, part_rows)
-
-    def _write_through(self, part: Box, rows: np.ndarray) -> None:
-        """Write ``rows``, a ``part`` of one box, straight to the array."""
-        number = self._number(part)
-        box = self._box(number)
-        if part != box and not self._collected[number]:
-            # A lossy filter would round the rows to the range of the elements that the array had before the call.
-            self._store_pieces(box, np.zeros(_shape_of(box), self._output.dtype))
-        self._collected[number] += rows.size
-        self._store_pieces(part, rows)
+                self._store_pieces(part, part_rows)
 
     def _collect(self, part: Box, rows: np.ndarray) -> None:
         """Put ``rows``, a ``part`` of one box, into the slot of that box. Raises NoRoomError."""
@@ -367,15 +368,17 @@ class TargetSink:
             try:
                 self._writers[name].write(batch, heads, tokens, vectors)
             except NoRoomError as error:
-                logger.warning(_NO_ROOM_WARNING, error)
-                self._stop_collecting()
+                self._stop_collecting(str(error))
                 self._writers[name].write(batch, heads, tokens, vectors)
 
-    def _stop_collecting(self) -> None:
+    def _stop_collecting(self, full_folder: str) -> None:
         """Empty all temporary files, because they share a disk."""
-        for writer in self._writers.values():
-            if isinstance(writer, _ChunkWriter):
-                writer.stop_collecting()
+        writers = [writer for writer in self._writers.values() if isinstance(writer, _ChunkWriter)]
+        for writer in writers:
+            writer.require_lossless(full_folder)
+        logger.warning(_NO_ROOM_WARNING, full_folder)
+        for writer in writers:
+            writer.stop_collecting()
 
 
 @contextmanager

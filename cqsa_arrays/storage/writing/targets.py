@@ -49,6 +49,10 @@ STAT_BLOCK_BYTES = 512
 _PACKING = {"scale_factor": 1, "add_offset": 0}
 # The drivers with which HDF5 writes to the one file that it names. Others use memory, or several files.
 _PLAIN_DRIVERS = ("sec2", "stdio", "windows", "direct")
+_LOSSLESS_CODECS = (
+    "bytes", "transpose", "shuffle", "blosc", "bz2", "gzip", "lz4", "lzma", "pcodec", "zlib", "zstd",
+    "adler32", "crc32", "crc32c", "fletcher32", "jenkinslookup3",
+)  # fmt: skip
 _NO_ATTRIBUTE = "cqsa_no_such_attribute"
 
 
@@ -113,6 +117,13 @@ class DiskTarget(ABC):
     @abstractmethod
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         """The memory that its library takes to write ``chunk_count`` chunks in all, ``write_bytes`` at a time."""
+
+    def lossy_filter(self) -> str | None:
+        """The name of a filter that may change a chunk whenever it is written; None if it has none.
+
+        netCDF has none: it quantizes only the elements that it is given.
+        """
+        return None
 
     def require_space(self) -> None:  # noqa: B027 - most libraries do not tell their size
         """Raise StorageError if its disk has no room for what it will grow by. Changes nothing."""
@@ -232,6 +243,11 @@ class Hdf5Target(DiskTarget):
 
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         return _hdf5_bytes(write_bytes, chunk_count)
+
+    def lossy_filter(self) -> str | None:
+        from ..h5.filters import lossy_filter
+
+        return lossy_filter(self.array)
 
     def require_space(self) -> None:
         """Refuse only if the need is certain. With a filter, its size is not known."""
@@ -354,6 +370,15 @@ class ZarrTarget(DiskTarget):
         assert self.chunks is not None
         inner_chunks = math.prod(self.chunks) // math.prod(self.array.chunks)
         return LIBRARY_BYTES + ZARR_COPIES * write_bytes + ZARR_CHUNK_BYTES * inner_chunks
+
+    def lossy_filter(self) -> str | None:
+        array = self.array
+        if hasattr(array, "compressors"):
+            codecs = [*array.filters, array.serializer, *array.compressors]
+        else:  # zarr-python 2
+            codecs = [*(array.filters or ()), array.compressor]
+        names = (type(codec).__name__.removesuffix("Codec") for codec in codecs if codec is not None)
+        return next((name for name in names if name.lower() not in _LOSSLESS_CODECS), None)
 
 
 def _reusable_bytes(file: Any) -> int:

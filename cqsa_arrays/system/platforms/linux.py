@@ -16,7 +16,7 @@ from pathlib import Path
 from . import posix
 from .linux_limits import available_bytes, memory_bytes, mount_point, own_limits, own_usage, processors, status_bytes
 from .linux_maps import can_copy_from_map, copy_from_map
-from .linux_permissions import inherit_permissions
+from .linux_permissions import allowed_bits, inherit_permissions
 from .portable import NO_PROCESS, UNKNOWN_START, UNSUPPORTED_ERRNOS, MappedFile
 from .posix import (
     CUDA_DRIVER,

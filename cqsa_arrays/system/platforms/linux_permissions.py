@@ -29,6 +29,14 @@ class _Entry(NamedTuple):
     user_or_group: int
 
 
+def allowed_bits(predecessor: str, folder: str | None = None) -> int:
+    """Like the function of ``posix``, but allow the group nothing if an access list keeps it from reading."""
+    bits = posix.allowed_bits(predecessor, folder)
+    if any(entry.tag == _OWNING_GROUP and not entry.rights & stat.S_IROTH for entry in _read_list(predecessor)):
+        return bits & ~stat.S_IRWXG
+    return bits
+
+
 def inherit_permissions(path: str, predecessor: str) -> None:
     """Like the function of ``posix``, but copy the access list if ``predecessor`` has one."""
     entries = _read_list(predecessor)

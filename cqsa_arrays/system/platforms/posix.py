@@ -127,6 +127,23 @@ def replace(source: str, target: str) -> None:
     os.replace(source, target)
 
 
+def allowed_bits(predecessor: str, folder: str | None = None) -> int:
+    """Return the permission bits that a new file or folder may have, so that it shows no more than ``predecessor``.
+
+    It is made in ``folder``, by default beside ``predecessor``. If that is missing, all bits are allowed.
+    """
+    try:
+        old = os.stat(predecessor)
+        parent = os.stat(folder or os.path.dirname(predecessor) or os.curdir)
+    except OSError:
+        return 0o777
+    reading = 0o5 if stat.S_ISDIR(old.st_mode) else 0o4
+    new_group = parent.st_gid if parent.st_mode & stat.S_ISGID else os.getegid()
+    others_read = old.st_mode & reading == reading
+    group_reads = (old.st_mode >> 3) & reading == reading if old.st_gid == new_group else others_read
+    return stat.S_IRWXU | (stat.S_IRWXG if group_reads else 0) | (stat.S_IRWXO if others_read else 0)
+
+
 def inherit_permissions(path: str, predecessor: str, *, allowed_group_bits: int = stat.S_IRWXG) -> None:
     """Give a file or folder the permissions for group and others of the one that it is about to replace.
 

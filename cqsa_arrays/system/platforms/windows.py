@@ -206,6 +206,11 @@ def replace(source: str, target: str) -> None:
     _once_closed(os.replace, source, target)
 
 
+def allowed_bits(predecessor: str, folder: str | None = None) -> int:
+    """Windows has no permissions for group and others."""
+    return 0o777
+
+
 def inherit_permissions(path: str, predecessor: str) -> None:
     """Windows has no permissions for group and others. A new file has those of its folder."""
 
