@@ -38,6 +38,7 @@ from ..writing.creation import extension_of, no_room_error
 from .coordinates import chunk_bytes, chunk_of
 from .store import COORDINATES, coordinate_names
 from .store import root_attributes as store_attributes
+from .version import require_zarr_3
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
 NEW_STORE = "store"
@@ -75,6 +76,7 @@ def check_writable(path: str, dtype: np.dtype) -> None:
         sentence = f"writing the Zarr store {path} needs the package zarr, which is not installed"
         found = f"{path}, a Zarr store"
         raise ArgumentError("out", found, "the package zarr", "Install it: pip install zarr.", sentence=sentence)
+    require_zarr_3("out")
 
 
 def refuse_inputs(path: str, inputs: Sequence[str]) -> None:
