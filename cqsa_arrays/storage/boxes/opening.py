@@ -25,8 +25,8 @@ from ..opening.adapters import (
     is_short_in_h5netcdf,
     refuse_file_names,
     virtual_array,
-    warn_of_backing_datasets,
 )
+from ..opening.backing_checks import check_backing_datasets
 from .copied import copied_if_costly
 from .memory import DeviceBoxes, HostBoxes, MappedBoxes
 from .records import recorded_layout
@@ -98,7 +98,7 @@ def _sliced_boxes(array: Any, argument: str, expects_gaps: bool) -> BoxSource:
         from ..h5.stored import check_view
 
         check_view(dataset, argument)
-    warn_of_backing_datasets(array, argument)
+    check_backing_datasets(array, argument)
     dtype = element_dtype(element_type(array, argument), argument)
     source = SlicedBoxes(array, dtype, argument)
     encoding = encoding_of(array, dtype, argument)

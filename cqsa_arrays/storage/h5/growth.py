@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import glob
-import logging
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -15,9 +14,7 @@ from .links import External, SourceSearch, datasets, storage_errors
 from .slabs import open_for_reading
 from .virtual import Mapping, Series, falls_short, numbered_series
 
-logger = logging.getLogger("cqsa_arrays")
-
-# A warning names at most this many sources.
+# A message names at most this many sources.
 MAX_NAMED = 3
 
 
@@ -25,7 +22,7 @@ def growth_flaw(
     dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping], shapes: dict[External, tuple[int, ...]],
     search: SourceSearch,
 ) -> Flaw | None:  # fmt: skip
-    """Return the flaw that a source of these ``shapes`` ends before the others, or that a numbered one is missing."""
+    """Return the flaw that a source of these ``shapes`` ends too early, or that a numbered one is missing."""
     for mapping in mappings:
         source = mapping.source
         if mapping.grows and source in shapes and falls_short(mapping, shapes[source], dataset.shape):
@@ -41,23 +38,25 @@ def growth_flaw(
             found = f"{location}, which ends at the missing source {source.file}:{source.name}"
             remedy = "Restore that source, or move the later ones away."
             return Flaw(found, f"all numbered sources up to {max(unread)[1]}", remedy)
-    return None
+    with storage_errors(location):
+        return _shrinkage(dataset, location, mappings)
 
 
-def warn_if_shrunk(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping]) -> None:
-    """Warn if ``dataset`` is smaller than when it was written. That may also have been the size that was planned."""
+def _shrinkage(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping]) -> Flaw | None:
+    """Return the flaw that ``dataset`` is smaller than when it was written."""
     if None not in dataset.maxshape:
-        return
+        return None
     properties = dataset.id.get_create_plist()
     written = properties.get_virtual_vspace(0).shape if properties.get_virtual_count() else dataset.shape
     if all(now >= before for now, before in zip(dataset.shape, written, strict=True)):
-        return
+        return None
     suspects = [series.source(series.length) for series in numbered_series(dataset, location)]
     suspects += [mapping.source for mapping in mappings if mapping.grows]
     names = [f"{source.file}:{source.name}" for source in suspects]
-    text = "%s was written with the shape %s, but its sources give only %s: %s may be short or missing"
     shown = " or ".join(names if len(names) <= MAX_NAMED else [*names[:MAX_NAMED], "another"])
-    logger.warning(text, location, written, dataset.shape, shown)
+    found = f"{location} of shape {dataset.shape}, whose source {shown} is short or missing"
+    remedy = "Restore that source. If the data are complete, pass a pattern of the sources, or map only those."
+    return Flaw(found, f"the shape {written}, with which it was written", remedy)
 
 
 def _present(series: Series, dataset: h5py.Dataset, search: SourceSearch) -> Iterator[tuple[int, str]]:

@@ -132,7 +132,7 @@ def with_sources(
     """
     if stored.kind != VIRTUAL:
         return stored
-    from ..h5.growth import growth_flaw, warn_if_shrunk
+    from ..h5.growth import growth_flaw
     from ..h5.links import External, SourceSearch, storage_errors, virtual_prefix
     from ..h5.virtual import fill_of, mappings, placements
 
@@ -159,8 +159,6 @@ def with_sources(
         placed += placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
     shapes = {source: parts[number].shape for source, number in numbers.items()}
     flaw = growth_flaw(dataset, stored.place, all_mappings, shapes, search)
-    if flaw is None:
-        warn_if_shrunk(dataset, stored.place, all_mappings)
     stored = replace(stored, flaw=flaw or _bits_flaw(stored, dataset, parts, locking))
     if _sources_are_decoded(stored, parts, argument):
         fill = _decoded_fill(stored, fill)
