@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -24,8 +23,6 @@ from .inspection import Locking, input_names
 from .named import Opener
 from .references import Reference, parse_reference
 
-logger = logging.getLogger("cqsa_arrays")
-
 
 class FolderMark(NamedTuple):
     """What identifies a working directory after it was renamed.
@@ -44,10 +41,10 @@ class OpenedFile:
 
     Get a `DiskArray` as an attribute, such as ``file.q``, or by its path, such as ``file["/group/name"]``. An unknown
     name raises an AttributeError that lists the arrays in the file. ``name in file`` tells whether the file has such an
-    array, or each of its parts does. If the file or a link in it cannot be read, that is false, with a warning.
+    array, or each of its parts does. If the file or a link in it cannot be read, that raises StorageError.
 
     A relative path keeps referring to the folder in which it was opened, also after ``os.chdir`` or pickling. If
-    that folder is gone, as on a worker with another mount, an unpickled file warns and uses the working directory.
+    that folder is gone, as on a worker with another mount, asking for a further array raises StorageError.
     """
 
     # The files of a list, or the one file or pattern. Pickles of earlier releases have only the path.
@@ -56,7 +53,6 @@ class OpenedFile:
     _folder: str | None = None
     # Inodes mean nothing on another machine, so a pickle has no mark.
     _folder_mark: FolderMark | None = None
-    _is_from_pickle = False
 
     def __init__(
         self, path: str, arrays: Mapping[str, DiskArray], layout: str | None, locking: Locking, follow_links: bool,
@@ -93,21 +89,15 @@ class OpenedFile:
         if name in self._arrays:
             return True
         opener = Opener(self._layout, self._locking, name, self._follow_links)
-        try:
-            return all(opener.finds(file.path, f"/{name}") for file in self._references())
-        except StorageError as error:  # in released programs, this test never raises
-            logger.warning("/%s counts as absent, because it cannot be read: %s", name, error)
-            return False
+        return all(opener.finds(file.path, f"/{name}") for file in self._references())
 
     def __getstate__(self) -> dict[str, Any]:
         state = {**vars(self), "_folder": self._present_folder()}
         state.pop("_folder_mark", None)
-        state.pop("_is_from_pickle", None)
         return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        self._is_from_pickle = True
 
     def __iter__(self) -> Iterator[str]:
         """Yield those of "q", "k" and "v" that the file has, and the names of other arrays that were accessed."""
@@ -131,20 +121,8 @@ class OpenedFile:
             return files
         is_relative = not all(os.path.isabs(file.path) for file in files)
         if is_relative and not os.path.isdir(folder):  # as a pattern, its name might match another folder
-            self._adopt_working_directory(folder)
-            return files
+            raise StorageError(f"{self.path} was opened in {folder}, which no longer exists. Open it again.")
         return [file._replace(path=os.path.join(folder, file.path)) for file in files]
-
-    def _adopt_working_directory(self, lost_folder: str) -> None:
-        """Use the working directory from now on, if it may be the ``lost_folder``. Raises StorageError otherwise."""
-        loss = f"{self.path} was opened in {lost_folder}, which no longer exists"
-        mark = self._folder_mark
-        has_marked_inode = mark is not None and mark.folder_id == _working_directory_id()
-        folder = _working_directory()
-        if folder is None or not (self._is_from_pickle or has_marked_inode):
-            raise StorageError(f"{loss}. Open it again.")
-        logger.warning("%s. It is now looked for in the working directory, %s", loss, folder)
-        self._folder = folder
 
     def _described(self) -> dict[str, StoredArray]:
         return {name: array.stored for name, array in self._arrays.items()}
