@@ -180,7 +180,10 @@ def _rank_advice(name: str, rank: int) -> Phrase:
     """Return what to do for an array whose ``rank`` is not that of the layout ``name``."""
     if rank > len(LOGICAL_AXES) and "h" in name:
         layout = Choice("layout", "b" + name.removeprefix("b"))
-        return Phrase.of("No layout has several batch axes. Merge them into one, and pass ", layout, ".")
+        return Phrase.of(
+            "No layout has several axes of batch entries or of heads. Merge the axes of each kind into one, such as"
+            " groups with heads, but never the tokens with another. Then pass ", layout, ".",
+        )  # fmt: skip
     fitting = [layout for layout in LAYOUTS if len(layout) == rank]
     if not fitting:
         return Phrase.of(f"Reshape it to {len(name)} dimensions.")
