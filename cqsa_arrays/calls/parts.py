@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +12,7 @@ import numpy as np
 from ..planner.groups import WHOLE
 from ..planner.reduction import Input
 from ..scoring.masking.condition import Condition, GivenArray
-from ..scoring.recipes import recipe_of
+from ..scoring.recipes import nested_operands, recipe_of
 from ..storage import DiskArray, MatchedArray, dataset
 from ..storage.grids.patches import Patches
 from ..storage.opening.adapters import EarlierInput, is_dataset, is_plain, virtual_array
@@ -23,6 +24,7 @@ from ..system.errors import CqsaError
 from .earlier_inputs import file_as_begun, frame_as_begun, quirks_of_call, zarr_as_begun
 from .masks import with_arrays
 from .request import Request
+from .row_layouts import with_shared_layout
 
 
 def takes_call_layout(spec: Input) -> bool:
@@ -45,6 +47,7 @@ def _with_inputs_opened(request: Request) -> Request:
         return request
     quirks = quirks_of_call(request)
     arrays: dict[str, Any] = {}
+    row_arrays = []
     opened: dict[object, Any] = {}  # q, k and v are often the same
     for spec in request.reduction.all_inputs:
         array = given.get(spec.name)
@@ -57,11 +60,15 @@ def _with_inputs_opened(request: Request) -> Request:
             if request.layout is None and takes_call_layout(spec):
                 opened[key] = zarr_as_begun(opened[key], spec.name, request)
         array = opened[key]
+        if takes_call_layout(spec):
+            row_arrays.append(array)
         has_parts = isinstance(array, DiskArray) and array.stored.has_parts
         if has_parts and spec.along == WHOLE:
             refuse_parts(array.stored, spec.name)
         if has_parts or isinstance(array, EarlierInput) or (quirks.affects_files and array is not None):
             arrays[spec.name] = array
+    if request.k is None and request.layout is None:
+        request = with_shared_layout(request, row_arrays)
     for name, array in given.items():
         if quirks.ignores_attrs_of_frames:
             plain = frame_as_begun(array, name, request)
@@ -75,7 +82,7 @@ def _with_inputs_opened(request: Request) -> Request:
 
 
 def _with_pairs_opened(request: Request) -> Request:
-    """Open the patterns of the bias and the mask. A mask with a recipe keeps its names, because it is made again."""
+    """Open the patterns of the bias and the mask."""
     if request.k is None:  # the bias of a layer belongs to no keys
         return request
     if _is_joined(request.bias):
@@ -84,13 +91,31 @@ def _with_pairs_opened(request: Request) -> Request:
     arrays = [mask]
     if isinstance(mask, Condition):
         arrays = [part.array for part in mask.arrays if isinstance(part, GivenArray)]
-    if not any(map(_is_joined, arrays)) or recipe_of(mask):
+    if not any(map(_is_joined, arrays)):
         return request
 
     def opened(array: Any) -> Any:
         return _opened(array, "mask", None, request) if _is_joined(array) else array
 
-    return replace(request, mask=with_arrays(mask, opened))
+    return replace(request, mask=_with_arrays_and_labels(mask, opened))
+
+
+def _with_arrays_and_labels(mask: Any, change: Callable[[Any], Any]) -> Any:
+    """Like ``with_arrays``, but a mask with labelled parameters keeps its recipe, from which it is made again later."""
+    if recipe_of(mask) is None:
+        return with_arrays(mask, change)
+    rebuilt: dict[int, Any] = {}  # by the id of the original
+
+    def changed(argument: Any) -> Any:
+        if recipe_of(argument):
+            return rebuilt[id(argument)]
+        return with_arrays(argument, change) if isinstance(argument, Condition) else argument
+
+    for operand in nested_operands([mask]):
+        recipe = recipe_of(operand)
+        assert recipe is not None
+        rebuilt[id(operand)] = recipe.function(**{name: changed(value) for name, value in recipe.arguments.items()})
+    return rebuilt[id(mask)]
 
 
 def _is_joined(array: Any) -> bool:
