@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from ..system.errors import ArgumentError, CqsaError, one_line
 from ..system.platforms import host
-from ..system.wording import Call, Choice, Named, joined_words
+from ..system.wording import Advice, Call, Choice, Named, joined_words
 from .input_options import flag_of
 from .suggesting import Parser, nearest
 
@@ -89,6 +89,8 @@ def spelling_of(parser: Parser, command: str) -> Callable[[Named], str]:
     commands = parser.commands
 
     def spell(named: Named) -> str:
+        if isinstance(named, Advice):
+            return named.command
         if isinstance(named, Call):
             return _call(commands[named.name], named)
         if action := _action_of(commands[command], named):

@@ -14,6 +14,7 @@ from ..system.caches import lazy_attribute
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import StorageError
 from ..system.pickles import Class, defaults_for_new_fields, without_stored_bytes
+from ..system.wording import Phrase
 from .layout import Layout, Shape4
 from .metadata.conventions import refuse_reversed
 from .metadata.encoding import Encoding, UnappliedType
@@ -36,7 +37,7 @@ class Flaw(NamedTuple):
 
     found: str
     expected: str
-    remedy: str
+    remedy: str | Phrase
 
 
 def place_of(path: str, name: str) -> str:
@@ -137,6 +138,10 @@ class StoredArray:
     """Whether its integers are stored as an enum of false and true, or as a bit field. Only a mask may have them."""
     nan_fill: str = field(default="", compare=False)
     """The attribute that declares NaN as a fill value. That needs no ``encoding``: it only explains NaN in results."""
+    matched_by: str = field(default="", compare=False)
+    """The pattern that has matched it, if it is a part, and that pattern is an item of a list."""
+    has_given_layout: bool = field(default=False, compare=False)
+    """Whether the user has passed a layout for its parts, and so has chosen the axis along which they are joined."""
 
     @property
     def has_parts(self) -> bool:

@@ -60,6 +60,17 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
+class Advice:
+    """Text that is not the same for ``python`` as for a ``command``, because only one of them can do something."""
+
+    python: str
+    command: str
+
+    def __str__(self) -> str:
+        return self.python
+
+
+@dataclass(frozen=True, slots=True)
 class Phrase:
     """Text that may contain choices and calls.
 
@@ -72,7 +83,7 @@ class Phrase:
     @classmethod
     def of(cls, *parts: object) -> Phrase:
         """Make a phrase of text, choices, calls and phrases. Other values are converted with ``str``."""
-        return cls(tuple(part if isinstance(part, (str, Choice, Call, Phrase)) else str(part) for part in parts))
+        return cls(tuple(part if isinstance(part, _PART_TYPES) else str(part) for part in parts))
 
     def __str__(self) -> str:
         return self.spelled(str)
@@ -86,12 +97,13 @@ class Phrase:
         return any(part == wanted or (isinstance(part, Phrase) and part.contains(wanted)) for part in self.parts)
 
     def spelled(self, spell: Callable[[Named], str]) -> str:
-        """The text, with ``spell(part)`` for each choice and call."""
+        """The text, with ``spell(part)`` for each choice, call and advice."""
         parts = (part.spelled(spell) if isinstance(part, Phrase) else part for part in self.parts)
-        return "".join(spell(part) if isinstance(part, (Choice, Call)) else str(part) for part in parts)
+        return "".join(spell(part) if isinstance(part, Named) else str(part) for part in parts)
 
 
-Named: TypeAlias = Choice | Call
+Named: TypeAlias = Choice | Call | Advice
+_PART_TYPES = (str, Choice, Call, Advice, Phrase)
 
 _BUILTIN_TYPES = {
     type(None): "None", bool: "a boolean", int: "an integer", float: "a float", complex: "a complex number",

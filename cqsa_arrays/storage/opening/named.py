@@ -7,19 +7,21 @@ import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, CqsaError
+from ...system.wording import Advice, Phrase
 from ..disk_array import DiskArray, dataset_in
 from ..flat import raw
 from ..images.formats import TIFF, convert_advice, format_of_file
 from ..layout import TOKENS_FIRST, Layout
 from ..parts.joining import joined
-from ..parts.outputs import is_made_from, with_results_marked
+from ..parts.outputs import UNWANTED_MATCH_ADVICE, is_made_from, is_result, with_results_marked
 from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, matches, other_order
-from ..stored_array import JOINED, VIRTUAL, WHOLE_FILE, StoredArray, refuse_reversed_array
+from ..stored_array import JOINED, VIRTUAL, WHOLE_FILE, Flaw, StoredArray, refuse_reversed_array
 from ..writing.partfile import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..zarr import store as zarr_store
 from .inspection import Locking, PartInspector, has_array, leads_to_array, naming_file
@@ -31,14 +33,22 @@ logger = logging.getLogger("cqsa_arrays")
 # What a call writes beside its output.
 _OUTPUT_SUFFIXES = (PART_SUFFIX, f"{PART_SUFFIX}.done", JOB_SUFFIX, PASSES_SUFFIX, ".sbatch")
 _OLD_SCRIPT_SUFFIX = re.compile(r"\.sbatch\.[0-9]+")
+_LACKING_ADVICE = Phrase.of(
+    "If it has no tokens to add, leave it out: ",
+    Advice("pass a list of the other files to cqsa.open.", "move it, or use a pattern that does not match it."),
+)
 
 
 class PartLocation(NamedTuple):
-    """The file of a part, the ``name`` of its array if one is given, and whether a pattern has matched it."""
+    """The file of a part, the ``name`` of its array if one is given, and the ``pattern`` that has matched it.
+
+    ``flaw`` is one of that pattern as a whole.
+    """
 
     path: str
     name: str | None
-    is_matched: bool = False
+    pattern: str = ""
+    flaw: Flaw | None = None
 
 
 class Opener(NamedTuple):
@@ -76,21 +86,27 @@ class Opener(NamedTuple):
         """Open the array of these parts, whose files are in or below ``folder``."""
         inspect_part = PartInspector(self._part, self.locking)
         parts = []
-        are_matched = []
-        for path, name, is_matched in places:
+        patterns = []
+        for place in places:
+            path = place.path
             try:
-                parts.append(self._part(path, None) if name is None else inspect_part(path, name))
+                part = self._part(path, None) if place.name is None else inspect_part(path, place.name)
             except ArgumentError:  # a pattern may match the result of an earlier call, which has other arrays
-                if not (is_matched and is_made_from(path, (place.path for place in places), self.locking)):
-                    self._refuse_lacking(PartLocation(path, name), places)
-                    raise
-            else:
-                are_matched.append(is_matched)
-        if any(are_matched):
-            parts = with_results_marked(parts, are_matched, self.argument, self.locking)
-            _warn_of_repeats(parts, self.argument)
+                if place.pattern and is_made_from(path, (other.path for other in places), self.locking):
+                    continue
+                self._refuse_lacking(place, places)
+                raise
+            if place.flaw is not None:
+                part = replace(part, flaw=place.flaw)
+            if place.pattern and not pattern:
+                part = replace(part, matched_by=place.pattern)
+            parts.append(part)
+            patterns.append(place.pattern or pattern)
+        if any(patterns):
+            parts = with_results_marked(parts, patterns, self.locking)
+            parts = _with_repeats_marked(parts, patterns)
         array = joined(parts, absolute_path(folder), pattern, self.argument, is_grid=self.layout is TOKENS_FIRST)
-        return DiskArray(array, self.locking)
+        return DiskArray(replace(array, has_given_layout=isinstance(self.layout, str)), self.locking)
 
     def finds(self, path: str, name: str) -> bool:
         """Whether the file ``path``, or each part of that pattern, has an array ``name``. Raises StorageError."""
@@ -103,31 +119,35 @@ class Opener(NamedTuple):
         return len(lacking) < len(files) and all(is_made_from(file, files, self.locking) for file in lacking)
 
     def _places_of(self, pattern: str, name: str | None) -> list[PartLocation]:
-        """Return the inputs that ``pattern`` matches. Warns if some may be missing, or meant in another order."""
+        """Return the inputs that ``pattern`` matches."""
         files = self.inputs_among(matches(pattern).files, pattern, name)
-        for folder in incomplete_folders(pattern):
-            # "*/x.npy" passes through folders of all kinds, which only a store or a name like the others sets apart.
-            is_like_parts = zarr_store.is_store(folder) or "*" not in pattern.replace(os.sep, "/").split("/")
-            is_result = self._is_own_output(folder, None, files) or is_made_from(folder, files, self.locking)
-            if is_like_parts and not is_result:
-                logger.warning("%s: %s has no match for %s, and is left out", self.argument, folder, pattern)
-                break
         other = other_order(files)
-        if other is not None:
-            logger.warning(
+        if other is not None:  # names prove nothing. Labels, if the parts have any, are checked later
+            logger.info(
                 "%s: %s is joined before %s, because digits are compared as whole numbers. If the names are %s, pass"
                 " a list in the right order to cqsa.open", self.argument, other.second, other.first, other.reading,
             )  # fmt: skip
-        return [PartLocation(file, name, is_matched=True) for file in files]
+        flaw = self._omission(pattern, files)
+        return [PartLocation(file, name, pattern, flaw) for file in files]
+
+    def _omission(self, pattern: str, files: Sequence[str]) -> Flaw | None:
+        """Return the flaw that ``pattern`` leaves out a store or a folder like those of its ``files``."""
+        for folder in incomplete_folders(pattern, zarr_store.is_store):
+            is_of_a_call = folder.endswith(_OUTPUT_SUFFIXES) or is_result(folder, self.locking)
+            if not (is_of_a_call or self._is_own_output(folder, None, files)):
+                found = f"{folder} without a match for {pattern}"
+                return Flaw(found, f"that array in every part, as in {files[0]}", _LACKING_ADVICE)
+        return None
 
     def _refuse_lacking(self, place: PartLocation, places: Sequence[PartLocation]) -> None:
         """Raise ArgumentError if ``place`` lacks its array, which another of the ``places`` has."""
-        path, name, _ = place
+        path = place.path
+        name = place.name
         if name is None or not self._lacks(path, name):
             return
         other = next((other.path for other in places if other.name == name and not self._lacks(other.path, name)), None)
         if other is not None:
-            remedy = "If it has no tokens to add, leave it out: pass a list of the other files to cqsa.open."
+            remedy = _LACKING_ADVICE
             expected = f"that array in every part, as in {other}"
             found = f"the part {path} without {name}"
             sentence = f"the part {path} has no {name}, although {other} has one"
@@ -166,6 +186,7 @@ class Opener(NamedTuple):
         if len(parts) in (0, len(stored.parts)):
             return array
         rest = joined(parts, stored.path, stored.pattern, self.argument, is_grid=stored.is_grid)
+        rest = replace(rest, has_given_layout=stored.has_given_layout)
         if not stored.reversed_by:
             rest = rest.in_layout(stored.layout)
         return DiskArray(rest.reversed() if stored.transposed else rest, array.locking)
@@ -242,22 +263,28 @@ def _refuse_tiff_slices(pattern: str, first: str, argument: str) -> None:
         raise ArgumentError(argument, found, "an array", convert_advice(pattern, "volume.h5"), sentence=sentence)
 
 
-def _warn_of_repeats(parts: Sequence[StoredArray], argument: str) -> None:
-    """Warn if two parts lead to the same array, as a link or a virtual dataset beside its sources does."""
+def _with_repeats_marked(parts: Sequence[StoredArray], patterns: Sequence[str]) -> list[StoredArray]:
+    """Return ``parts``, with a flaw in each that leads to the same array as an earlier match of its pattern.
+
+    A link does so, and a virtual dataset beside its sources.
+    """
     first_by_array: dict[object, StoredArray] = {}
-    for part in parts:
+    marked = list(parts)
+    for number, (part, pattern) in enumerate(zip(parts, patterns, strict=True)):
         for file in part.files:
-            place = (
-                (file.file_inode, file.file_size, file.file_mtime_ns)
-                if file.file_inode
-                else os.path.realpath(file.path)
-            )
-            first = first_by_array.setdefault((place, file.name), part)
+            first = first_by_array.setdefault((pattern, _file_key(file), file.name), part)
             # Two virtual datasets may show different slices of one source.
-            if first is not part and 0 not in file.shape and (first.kind, part.kind) != (VIRTUAL, VIRTUAL):
-                names = (one.linked_from[0] if one.linked_from else one.place for one in (first, part))
-                logger.warning("%s: the parts %s and %s lead to the same data, which is read twice", argument, *names)
-                return
+            if pattern and first is not part and 0 not in file.shape and (first.kind, part.kind) != (VIRTUAL, VIRTUAL):
+                name, other = (one.linked_from[0] if one.linked_from else one.place for one in (part, first))
+                found = f"the part {name}, which leads to the same data as {other}"
+                flaw = Flaw(found, "a pattern that matches each array once", UNWANTED_MATCH_ADVICE)
+                marked[number] = replace(part, flaw=flaw)
+    return marked
+
+
+def _file_key(file: StoredArray) -> object:
+    """Return a key that is equal for all names of a file."""
+    return (file.file_inode, file.file_size, file.file_mtime_ns) if file.file_inode else os.path.realpath(file.path)
 
 
 def refuse_parts(stored: StoredArray, argument: str, remedy: str = "Join them in a virtual dataset.") -> None:

@@ -6,36 +6,52 @@ import logging
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
-from ..coordinates.file_variables import file_variable
+from ...system.wording import Advice, Choice, Phrase
+from ..coordinates.file_variables import file_variable, opened_variable
 from ..coordinates.reading import Coordinates
-from ..metadata.labels import check_positions, position_warning
+from ..layout import LAYOUTS
+from ..metadata.labels import check_positions, first_unequal_labels, position_warning
 from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_in_file, labels_of_axis
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
 from .categories import warn_of_different_categories
-from .coordinates import JoinedCoordinate, Piece, joined_coordinate, numbering_restarts, pieces_by_axis
+from .coordinates import JoinedCoordinate, Piece, joined_coordinate, pieces_by_axis
 from .joining import layout_advice
 
 logger = logging.getLogger("cqsa_arrays")
 
 # The labels of a part are compared with at most this many others that differ among themselves.
 MAX_VARIANTS = 4
+# Advice spells out a list of at most this many parts.
+MAX_LISTED = 4
+_OVERLAP_ADVICE = Advice(
+    "The parts overlap. Cut the overlap from the files. To read them as they are, pass a list of them to cqsa.open.",
+    "The parts overlap. Cut the overlap from the files, or use a pattern that matches no two that overlap.",
+)
+
+
+class Doubt(NamedTuple):
+    """What the labels say against joining parts as they are. It refuses a pattern, but not a list or a mapping."""
+
+    sentence: str
+    remedy: Phrase
 
 
 class PartLabels:
     """Reads and checks the labels of one array in parts. Its transposes and other layouts share this object.
 
-    Each part is opened, and each warning logged, once for each axis along which the parts are joined.
+    Each part is opened, and each check made, once for each axis along which the parts are joined.
     """
 
     def __init__(self, locking: Locking, checked_axes: Sequence[int] = ()) -> None:
         self._locking = locking
         self._pieces: dict[int, list[list[Piece]]] = {}
-        self._checked_axes = set(checked_axes)
+        # The token axes that have passed, each with whether a layout had chosen it.
+        self._checked = {(axis, is_given) for axis in checked_axes for is_given in (False, True)}
 
     def labels(self, array: StoredArray) -> list[StoredLabels | None]:
         """Return the labels of each axis as it is stored. Those of a virtual dataset precede those of its sources."""
@@ -47,9 +63,11 @@ class PartLabels:
     def check(self, array: StoredArray, argument: str) -> None:
         """Raise ArgumentError, naming the part, if ``array`` has a flaw or labels that contradict each other.
 
-        Other differences between the labels give a warning. The parts must fit the layout of ``array``.
+        A pattern is also refused if its labels show another axis, order or set of columns. The parts must fit the
+        layout of ``array``.
         """
-        if array.is_recorded or array.quirks.skips_label_checks or array.token_axis in self._checked_axes:
+        choice = array.token_axis, array.has_given_layout
+        if array.is_recorded or array.quirks.skips_label_checks or choice in self._checked:
             return
         flaw = array.first_flaw
         if flaw is not None:
@@ -59,9 +77,9 @@ class PartLabels:
         for part in array.parts:
             if part.has_parts:
                 PartLabels(self._locking).check(part, argument)
-        _check_labels(array, self._pieces_of(array), argument)
+        _check_labels(array, self._pieces_of(array), argument, self._locking)
         warn_of_different_categories(array, self._locking)
-        self._checked_axes.add(array.token_axis)
+        self._checked.add(choice)
 
     def _pieces_of(self, array: StoredArray) -> list[list[Piece]]:
         if array.token_axis not in self._pieces:
@@ -102,25 +120,70 @@ def _check_dimensions(parts: Sequence[StoredArray], argument: str) -> None:
         earlier.append((names, part))
 
 
-def _check_labels(array: StoredArray, labelled: Sequence[Sequence[Piece]], argument: str) -> None:
+def _check_labels(array: StoredArray, labelled: Sequence[Sequence[Piece]], argument: str, locking: Locking) -> None:
     """Check the ``labelled`` pieces of each axis."""
-    is_axis_in_doubt = False
+    _refuse_contradictions(array, labelled, argument)
+    for pattern in dict.fromkeys(array.pattern or part.matched_by for part in array.parts):
+        if pattern:
+            matched = labelled if array.pattern else _matched_by(pattern, labelled)
+            doubt = _first_doubt(array, matched, locking)
+            if doubt is not None:
+                expected = "parts whose labels agree with the way in which they are joined"
+                raise ArgumentError(argument, pattern, expected, doubt.remedy, sentence=doubt.sentence)
+    if not array.pattern and logger.isEnabledFor(logging.INFO):
+        doubt = _first_doubt(array, labelled, locking)
+        if doubt is not None:
+            logger.info("%s: %s. They are joined as they are given", argument, doubt.sentence)
+
+
+def _matched_by(pattern: str, labelled: Sequence[Sequence[Piece]]) -> list[list[Piece]]:
+    return [[piece for piece in pieces if piece.part.matched_by == pattern] for pieces in labelled]
+
+
+def _refuse_contradictions(array: StoredArray, labelled: Sequence[Sequence[Piece]], argument: str) -> None:
+    """Raise ArgumentError if two parts have the same label in different places of an axis that they share."""
+    for axis, pieces in enumerate(labelled):
+        if axis == array.token_axis and not _has_divided_features(array):
+            continue  # the sources of heads or batch entries may each have tokens of their own
+        if array.kind == JOINED and _follow_one_another(pieces):
+            continue
+        for group in _side_by_side(pieces):
+            _compare_positions(group, argument, of_features=axis != array.token_axis)
+
+
+def _has_divided_features(array: StoredArray) -> bool:
+    """Whether the features of one token come from several sources of a virtual dataset."""
+    stored = array.as_stored
+    axis = stored.layout.name.find("d")
+    if stored.virtual is None or axis < 0:
+        return False
+    return any(len(placement.target[axis]) < stored.shape[axis] for placement in stored.virtual.placements)
+
+
+def _first_doubt(array: StoredArray, labelled: Sequence[Sequence[Piece]], locking: Locking) -> Doubt | None:
+    tokens = sorted(labelled[array.token_axis], key=lambda piece: piece.target.start)
+    do_tokens_continue = array.kind == JOINED and _follow_one_another(tokens)
     for axis, pieces in enumerate(labelled):
         if axis == array.token_axis:
             continue
-        if array.kind == JOINED and _follow_one_another(pieces):
-            _warn_of_axis(array, axis, pieces, argument)
-            is_axis_in_doubt = True
+        # If the tokens continue too, their axis is right, and the parts have other columns.
+        has_columns = do_tokens_continue and array.as_stored.shape[axis] > 1
+        if array.kind == JOINED and not has_columns and _follow_one_another(pieces):
+            if not (array.has_given_layout or _states_layout(pieces[0].part, locking)):
+                return _doubt_of_axis(array, axis, pieces)
             continue
-        warnings = [_disagreement(group, argument) for group in _side_by_side(pieces)]
-        if any(warnings):
-            logger.warning("%s", next(filter(None, warnings)))
-    tokens = sorted(labelled[array.token_axis], key=lambda piece: piece.target.start)
-    groups = _side_by_side(tokens)
-    if len(groups) < len(tokens):  # sources such as the entries of a batch, which may each have tokens of their own
-        _warn_of_contradiction(groups, argument)
-    elif not is_axis_in_doubt:
-        _warn_of_order(array, tokens, argument)
+        for group in _side_by_side(pieces):
+            doubt = _doubt_of_columns(group)
+            if doubt is not None:
+                return doubt
+    if len(_side_by_side(tokens)) < len(tokens):
+        return None
+    return _doubt_of_order(array, tokens)
+
+
+def _states_layout(part: StoredArray, locking: Locking) -> bool:
+    with opened_variable(part, locking) as variable:
+        return "layout" in variable.attributes()
 
 
 def _side_by_side(pieces: Sequence[Piece]) -> list[list[Piece]]:
@@ -131,32 +194,32 @@ def _side_by_side(pieces: Sequence[Piece]) -> list[list[Piece]]:
     return list(by_target.values())
 
 
-def _disagreement(pieces: Sequence[Piece], argument: str) -> str:
-    """Compare pieces for the same indices. Return a warning or "". Raises ArgumentError if they contradict."""
+def _distinct(pieces: Sequence[Piece]) -> list[Piece]:
+    """Return the first piece of each group that has exactly the same labels."""
     first_by_key: dict[object, Piece] = {}
     for piece in pieces:
         first_by_key.setdefault(piece.summary.key, piece)
-    first_warning = ""
-    variants: list[tuple[Piece, JoinedCoordinate]] = []
-    for piece in first_by_key.values():
-        labels = JoinedCoordinate([piece], piece.target)
+    return list(first_by_key.values())
+
+
+def _labels_of(piece: Piece) -> JoinedCoordinate:
+    return JoinedCoordinate([piece], piece.target)
+
+
+def _unequal_labels(piece: Piece, other: Piece) -> tuple[str, str] | None:
+    return first_unequal_labels(_labels_of(piece), _labels_of(other))
+
+
+def _compare_positions(pieces: Sequence[Piece], argument: str, *, of_features: bool) -> None:
+    """Raise ArgumentError if pieces for the same indices contradict each other."""
+    variants: list[Piece] = []
+    for piece in _distinct(pieces):
         subject = f"{argument}, part {piece.part.place}"
-        warnings = [
-            position_warning(labels, wanted, subject, other.part.place, of_features=True) for other, wanted in variants
-        ]
-        if all(warnings) and len(variants) < MAX_VARIANTS:
-            variants.append((piece, labels))
-        first_warning = first_warning or next(filter(None, warnings), "")
-    return first_warning
-
-
-def _warn_of_contradiction(groups: Sequence[Sequence[Piece]], argument: str) -> None:
-    try:
-        for pieces in groups:
-            _disagreement(pieces, argument)
-    except ArgumentError as error:
-        text = "%s has %s instead of %s. They are paired by position"
-        logger.warning(text, error.argument, error.found, error.expected)
+        different = [other for other in variants if _unequal_labels(piece, other)]
+        for other in different:
+            position_warning(_labels_of(piece), _labels_of(other), subject, other.part.place, of_features=of_features)
+        if len(different) == len(variants) < MAX_VARIANTS:
+            variants.append(piece)
 
 
 def _follow_one_another(pieces: Sequence[Piece]) -> bool:
@@ -167,7 +230,7 @@ def _follow_one_another(pieces: Sequence[Piece]) -> bool:
     if not all(before[1] <= after[0] and before[0] < after[0] for before, after in pairwise(intervals)):
         return False
     # Single labels may differ by rounding alone.
-    return any(len(piece.origin) > 1 for piece in pieces) or bool(_disagreement(pieces[:2], ""))
+    return any(len(piece.origin) > 1 for piece in pieces) or _unequal_labels(pieces[1], pieces[0]) is not None
 
 
 def _are_ordered(pieces: Sequence[Piece]) -> bool:
@@ -177,42 +240,84 @@ def _are_ordered(pieces: Sequence[Piece]) -> bool:
     return are_comparable and all(piece.summary.is_monotonic for piece in pieces)
 
 
-def _warn_of_axis(array: StoredArray, axis: int, pieces: Sequence[Piece], argument: str) -> None:
-    """Warn that the parts continue along ``axis``, which is not the one along which they are joined."""
+def _doubt_of_axis(array: StoredArray, axis: int, pieces: Sequence[Piece]) -> Doubt:
+    """The parts continue along ``axis``, which is not the one along which they are joined."""
     first, second = pieces[:2]
     names = first.part.dimensions
     assert names is not None
-    logger.warning(
-        "%s: the parts are joined along %r, but their labels continue along %r, from %s in %s to %s in %s. %s",
-        argument, names[array.token_axis], names[axis], first.ends[0], first.part.place, second.ends[0],
-        second.part.place, layout_advice(array, axis),
-    )  # fmt: skip
+    sentence = (
+        f"the parts would be joined along {names[array.token_axis]!r}, but their labels continue along"
+        f" {names[axis]!r}, from {first.ends[0]} in {first.part.place} to {second.ends[0]} in {second.part.place}"
+    )
+    remedy = layout_advice(array, axis)
+    if not array.is_grid and array.layout.name in LAYOUTS:
+        remedy = Phrase.of(remedy, " To keep the axis, pass ", Choice("layout", array.layout.name), ".")
+    return Doubt(sentence, remedy)
 
 
-def _warn_of_order(array: StoredArray, pieces: Sequence[Piece], argument: str) -> None:
-    """Warn if labels run in one direction within the parts, but go back from one part to the next."""
-    if len(pieces) < 2 or not _are_ordered(pieces):
-        return
+def _doubt_of_columns(pieces: Sequence[Piece]) -> Doubt | None:
+    """Return a doubt if pieces for the same indices have other labels."""
+    first, *others = _distinct(pieces)
+    for piece in others:
+        unequal = _unequal_labels(piece, first)
+        if unequal is None:
+            continue
+        name = piece.labels.dimension
+        sentence = f"the part {piece.part.place} has {unequal[0]} as {name!r}, but {first.part.place} has {unequal[1]}"
+        advice = Advice(
+            "To match them by label, pass the variable of xarray.open_mfdataset(pattern, join='inner'). To join them"
+            " by position, pass a list of the files to cqsa.open.",
+            f"Save all parts with the same {name!r}, or use a pattern that matches only parts that agree.",
+        )
+        return Doubt(sentence, Phrase.of(advice))
+    return None
+
+
+def _doubt_of_order(array: StoredArray, pieces: Sequence[Piece]) -> Doubt | None:
+    """Return a doubt if labels run in one direction within the parts, but go back or repeat between two of them."""
+    if len(pieces) < 2 or not _are_ordered(pieces) or _restart(pieces):
+        return None
+    rises = any(piece.ends[1] > piece.ends[0] for piece in pieces)
     falls = any(piece.ends[1] < piece.ends[0] for piece in pieces)
-    if falls and any(piece.ends[1] > piece.ends[0] for piece in pieces):
-        return
-    jumps = []
+    if rises and falls:
+        return None
+    if not (rises or falls):  # each part has one label, so only the parts show the direction
+        falls = all(after.ends[0] <= before.ends[0] for before, after in pairwise(pieces))
+    may_repeat = any(piece.summary.has_repeats for piece in pieces)
     for before, after in pairwise(pieces):
-        goes_back = after.ends[0] > before.ends[1] if falls else after.ends[0] < before.ends[1]
-        if goes_back:
-            jumps.append((before, after))
-    has_single_labels = all(len(piece.origin) == 1 for piece in pieces)
-    if not jumps or (has_single_labels and len(jumps) == len(pieces) - 1):  # these fall throughout
-        return
-    before, after = jumps[0]
-    if numbering_restarts(pieces):
-        text = "%s: the labels of %r restart in each part, as in %s, so they do not show the order of the parts"
-        logger.warning(text, argument, after.labels.dimension, after.part.place)
-        return
-    remedy = "pass a list in the right order to cqsa.open" if array.kind == JOINED else "correct the mappings"
+        last = before.ends[1]
+        first = after.ends[0]
+        subject = f"the labels of {after.labels.dimension!r}"
+        if first > last if falls else first < last:
+            sentence = f"{subject} jump back from {last} in {before.part.place} to {first} in {after.part.place}"
+            return Doubt(sentence, Phrase.of(_order_advice(array, pieces, falls=falls)))
+        if first == last and not may_repeat:
+            sentence = f"{subject} have {last} both at the end of {before.part.place} and in {after.part.place}"
+            return Doubt(sentence, Phrase.of(_OVERLAP_ADVICE))
+    return None
+
+
+def _restart(pieces: Sequence[Piece]) -> bool:
+    """Whether the labels begin anew in each part, like the steps of runs. The first part may begin in the middle."""
+    first, second = pieces[:2]
+    if any(piece.ends.min() != second.ends.min() for piece in pieces[2:]):
+        return False
+    if first.ends.min() == second.ends.min():
+        return True
+    are_numbers = first.ends.dtype.kind in "iuf"
+    return bool(are_numbers and len(pieces) > 2 and second.ends.min() < first.ends.min() <= second.ends.max())
+
+
+def _order_advice(array: StoredArray, pieces: Sequence[Piece], *, falls: bool) -> Advice:
+    ordered = sorted(pieces, key=lambda piece: (piece.ends.min(), piece.ends.max()))
+    if any(after.ends.min() < before.ends.max() for before, after in pairwise(ordered)):
+        return _OVERLAP_ADVICE
+    places = [piece.part.place for piece in (ordered[::-1] if falls else ordered)]
+    shown = ", ".join(map(repr, places[:MAX_LISTED]))
+    if len(places) > MAX_LISTED:
+        shown += ", ..."
+    renaming = f"Rename the files so that their names sort in this order: {shown}."
     if array.is_grid:  # cqsa.open would join them along another axis
-        remedy = "rename the files"
-    logger.warning(
-        "%s: the labels of %r jump back from %s in %s to %s in %s. If the parts are in the wrong order, %s",
-        argument, after.labels.dimension, before.ends[1], before.part.place, after.ends[0], after.part.place, remedy,
-    )  # fmt: skip
+        return Advice(renaming, renaming)
+    reversal = ".T" if array.transposed else ""
+    return Advice(f"Name them in order: cqsa.open([{shown}]){reversal}.", renaming)

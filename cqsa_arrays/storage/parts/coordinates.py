@@ -24,12 +24,13 @@ from .joining import placements_of
 class Summary(NamedTuple):
     """The first and the last of some labels, and whether they are numbers or times that only rise or only fall.
 
-    Labels with equal keys are the same.
+    Labels with equal keys are the same. ``has_repeats`` says whether two neighbours are equal.
     """
 
     ends: np.ndarray
     is_monotonic: bool
     key: object
+    has_repeats: bool
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -144,4 +145,4 @@ def _summary(coordinate: StoredLabels, origin: Range) -> Summary:
     if labels.dtype.kind in "fMm" and not np.isnan(labels).all():  # missing labels have no order
         labels = labels[~np.isnan(labels)]
     is_monotonic = labels.dtype != object and ((labels[1:] >= labels[:-1]).all() or (labels[1:] <= labels[:-1]).all())
-    return Summary(labels[[0, -1]], bool(is_monotonic), key)
+    return Summary(labels[[0, -1]], bool(is_monotonic), key, bool((labels[1:] == labels[:-1]).any()))

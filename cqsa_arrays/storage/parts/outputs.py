@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +11,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from ...system.errors import CqsaError
+from ...system.wording import Advice, Phrase
 from .. import flat
 from ..coordinates.variable import plain_value
 from ..opening.inspection import Locking, opened
@@ -19,7 +19,9 @@ from ..opening.signatures import is_hdf5
 from ..stored_array import Flaw, StoredArray
 from ..zarr import store as zarr_store
 
-logger = logging.getLogger("cqsa_arrays")
+UNWANTED_MATCH_ADVICE = Phrase.of(
+    "Move it, or use a pattern that does not match it.", Advice(" If it is a part, pass a list to cqsa.open.", "")
+)
 
 FIRST_PART = "first_part"
 """The attribute of a conversion of parts: the path of the first one, relative to the folder of the copy."""
@@ -46,36 +48,38 @@ def is_made_from(path: str, files: Iterable[str], locking: Locking) -> bool:
     return not {*origin.parts, *map(_enclosing_group, origin.parts)}.isdisjoint(map(_container, files))
 
 
-def with_results_marked(
-    parts: Sequence[StoredArray], are_matched: Sequence[bool], argument: str, locking: Locking
-) -> list[StoredArray]:
-    """Return ``parts``, with a flaw in each result of the others that a pattern has matched.
+def is_result(path: str, locking: Locking) -> bool:
+    """Whether the file or store ``path`` is an output or a conversion."""
+    return _origin_of(path, locking, _container) is not None
 
-    A result of a single file, or of other results, may be the next step of a series, and only gets a warning.
+
+def with_results_marked(parts: Sequence[StoredArray], patterns: Sequence[str], locking: Locking) -> list[StoredArray]:
+    """Return ``parts``, with a flaw in each result of the others that one of their ``patterns`` has matched.
+
+    If a pattern matches only results, one of a single other file may be the next step of a series, and is a part.
     """
     container = cache(_container)  # many results may name the same parts
     places = [container(part.file_or_folder) for part in parts]
-    origins = {
-        place: _origin_of(place, locking, container) if is_matched else None
-        for place, is_matched in zip(places, are_matched, strict=True)
-    }
+    pattern_of = {place: pattern for place, pattern in zip(places, patterns, strict=True) if pattern}
+    origins = {place: _origin_of(place, locking, container) for place in pattern_of}
+    patterns_with_data = {pattern for place, pattern in pattern_of.items() if origins[place] is None}
     present = set(places)
     marked = []
-    doubts = []
-    for part, place in zip(parts, places, strict=True):
-        origin = origins.get(place)
-        inputs = sorted((origin.parts | origin.files) & present - {place}) if origin else []
-        shards = [path for path in inputs if origin and path in origin.parts and origins.get(path) is None]
-        if shards:
-            found = f"the part {part.place}, a result that was computed from other parts, such as {shards[0]}"
-            remedy = "Move it, or use a pattern that does not match it. If it is a part, name it in a list."
-            part = replace(part, flaw=Flaw(found, "a pattern that matches only the data", remedy))
-        elif inputs:
-            doubts.append((part.place, inputs[0]))
+    for part, place, pattern in zip(parts, places, patterns, strict=True):
+        origin = origins[place] if pattern else None
+        if origin is not None:
+            inputs = origin.parts & present
+            if pattern in patterns_with_data:
+                inputs |= {path for path in origin.files if pattern_of.get(path) == pattern}
+            if inputs - {place}:
+                part = replace(part, flaw=_result_flaw(part, min(inputs - {place})))
         marked.append(part)
-    if doubts:
-        logger.warning("%s: the part %s was computed from the part %s, and both are read", argument, *doubts[0])
     return marked
+
+
+def _result_flaw(part: StoredArray, source: str) -> Flaw:
+    found = f"the part {part.place}, a result that was computed from other parts, such as {source}"
+    return Flaw(found, "a pattern that matches only the data", UNWANTED_MATCH_ADVICE)
 
 
 def _container(path: str) -> str:

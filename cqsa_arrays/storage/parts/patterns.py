@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -57,10 +57,11 @@ def matches(pattern: str) -> Matches:
     return Matches(folder, [os.path.join(folder, name) for name in sorted(names, key=natural_order)])
 
 
-def incomplete_folders(pattern: str) -> list[str]:
+def incomplete_folders(pattern: str, is_store: Callable[[str], bool]) -> list[str]:
     """Return the folders that match ``pattern`` up to its last wildcard, but lack what follows it.
 
-    For "day-*.zarr/x", these are the stores without the array x.
+    For "day-*.zarr/x", these are the stores without the array x. A pattern may also pass through folders of other
+    kinds, such as "run-logs", so a folder counts only if it ``is_store`` or has a name like the others.
     """
     folder = fixed_folder(pattern)
     names = pattern[len(folder) :].replace(os.sep, "/").strip("/").split("/")
@@ -68,8 +69,17 @@ def incomplete_folders(pattern: str) -> list[str]:
     rest = names[last + 1 :]
     if not rest or names[last] == "**":
         return []
-    candidates = filter(os.path.isdir, matches(os.path.join(folder, *names[: last + 1])).files)
-    return [path for path in candidates if not os.path.lexists(os.path.join(path, *rest))]
+    candidates = list(filter(os.path.isdir, matches(os.path.join(folder, *names[: last + 1])).files))
+    incomplete = [path for path in candidates if not os.path.lexists(os.path.join(path, *rest))]
+    complete = set(candidates).difference(incomplete)
+    forms = set(map(_without_numbers, complete))
+    if len(forms) == 1 and (len(complete) > 1 or "*" in names):  # the names differ only in their numbers
+        return [path for path in incomplete if _without_numbers(path) in forms or is_store(path)]
+    return [path for path in incomplete if "*" not in names or is_store(path)]
+
+
+def _without_numbers(path: str) -> str:
+    return _NUMBER.sub("0", path)
 
 
 class OtherOrder(NamedTuple):
