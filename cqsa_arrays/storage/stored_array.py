@@ -142,6 +142,8 @@ class StoredArray:
     """The pattern that has matched it, if it is a part, and that pattern is an item of a list."""
     has_given_layout: bool = field(default=False, compare=False)
     """Whether the user has passed a layout for its parts, and so has chosen the axis along which they are joined."""
+    calendar: str = field(default="", compare=False)
+    """The attribute ``calendar`` of times, for a copy. Its ``units`` name only the calendars of models."""
 
     @property
     def has_parts(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 
 from ...system.errors import ArgumentError
 from ..libraries.backing import backing_datasets, sliced_by_dask
+from ..libraries.blosc_chunks import check_backing_chunks
 from ..libraries.views import viewed_dataset
 from ..metadata.conventions import library_of
 from ..metadata.netcdf import is_short
@@ -14,7 +15,8 @@ from .inspection import require_sources
 
 
 def check_backing_datasets(array: Any, argument: str) -> None:
-    """Raise ArgumentError if the library of ``array`` would misread the h5py datasets behind it."""
+    """Raise ArgumentError if the library of ``array`` would misread the stored arrays behind it."""
+    check_backing_chunks(array, argument)
     _refuse_lost_records(array, argument)
     for backing in backing_datasets(array):
         require_sources(backing, argument)
