@@ -37,16 +37,20 @@ from ..storage import (
     target_of,
     unconverted,
 )
+from ..storage.converted import converted
+from ..storage.flags import refuse_lost_sign
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of
 from ..storage.layout import NO_LAYOUT
 from ..storage.metadata.default_dimensions import completed_dimensions
 from ..storage.metadata.quantities import unit_attributes
+from ..storage.metadata.unit_names import CALENDAR
+from ..storage.opening.inspection import input_names
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
 from ..storage.reading.cache_space import leave_disk_space
 from ..storage.reading.chunked_tokens import copied_cell
-from ..storage.stored_array import GridAxes
+from ..storage.stored_array import JOINED, GridAxes
 from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format, warn_of_image_name
 from ..storage.zarr import output as zarr_output
@@ -73,10 +77,50 @@ class _Blocks(NamedTuple):
     mark: str
 
 
+def check_copyable(arrays: Mapping[str, DiskArray], *, keeps_type: bool) -> None:
+    """Raise ArgumentError if a copy would lose the meaning of ``arrays``, which are given by name."""
+    for name, array in arrays.items():
+        array.check_axes(name)
+        refuse_lost_sign({file.unapplied_type for file in array.stored.files}, name)
+        if not keeps_type and any(file.holds_flags for file in array.stored.files):
+            raise kept_type_error(name, "flags")
+
+
+def check_later_parts(arrays: Mapping[str, DiskArray]) -> None:
+    """Raise ArgumentError if a later part has one of q, k and v that the first part lacks, as ``arrays`` do."""
+    array = next(iter(arrays.values()))
+    if len(arrays) == len("qkv") or array.stored.kind != JOINED:
+        return
+    for part in array.stored.parts:
+        path = os.path.dirname(part.file_or_folder) if part.kind == "zarr" else part.path
+        others = sorted(input_names(path, array.locking).keys() - arrays.keys())
+        if others:
+            sentence = f"{path} has /{others[0]}, but the first part lacks it"
+            options = " ".join(f"--{name} 'PATTERN:/{name}'" for name in arrays)
+            remedy = f"To copy only the arrays that all parts have, name them: {options}."
+            raise ArgumentError("source", "parts with other arrays", "the same in each", remedy, sentence=sentence)
+
+
+def unit_to_copy(array: DiskArray) -> str | None:
+    """Return the unit of ``array`` with its calendar, which ``units`` leaves out if it is a usual one."""
+    unit = array.stored.units
+    calendar = array.stored.files[0].calendar
+    if unit is None or not calendar or CALENDAR in unit:
+        return unit
+    return f"{unit}{CALENDAR}{calendar}"
+
+
 def source_to_copy(array: DiskArray) -> TokenSource:
-    """Open ``array`` as a source of tokens. If it is a grid without a layout, each cell is a token."""
-    if array.layout != NO_LAYOUT:
-        return array.source()
+    """Open ``array`` as a source of tokens. If it is a grid without a layout, each cell is a token.
+
+    Integers that an attribute marks as booleans become booleans, because the copy lacks that attribute.
+    """
+    source = array.source() if array.layout != NO_LAYOUT else _cells_to_copy(array)
+    holds_booleans = all(file.unapplied_type in ("booleans", "logical") for file in array.stored.files)
+    return converted(source, np.dtype(bool), "source") if holds_booleans else source
+
+
+def _cells_to_copy(array: DiskArray) -> TokenSource:
     if 0 in array.shape:
         sentence = f"the array is empty (shape {array.shape})"
         raise ArgumentError("source", f"shape {array.shape}", "a grid without an empty axis", sentence=sentence)

@@ -65,16 +65,18 @@ def convert_image(
 ) -> tuple[int, ...]:
     """Copy an image to the array ``ARRAY_NAME`` of the new file ``out``, in ``dtype`` or else in its own type.
 
-    Cells with a no-data value become NaN in ``dtype``. Otherwise they keep that value, and HDF5 notes it as _FillValue.
-    Return the shape. Raises ArgumentError or StorageError, and leaves no file then.
+    Cells with a no-data value become NaN in ``dtype``. Otherwise they keep that value if HDF5 can note it as
+    _FillValue. Return the shape. Raises ArgumentError or StorageError, and leaves no file then.
     """
     out = checked_copy_path(out, files.paths, overwrite=overwrite)
     with ExitStack() as stack:
         image = _open(files, series, stack)
         size = math.prod(image.shape)
         grid = GridAxes(image.shape, vector=())
-        warnings: list[str] = []
-        attributes = _fill_attribute(image, out, warnings) if dtype is None else {}
+        dtype = dtype or image.float_dtype
+        attributes = _fill_attribute(image, out) if dtype is None else {}
+        if not attributes and image.dtype.kind == "f":
+            dtype = dtype or image.dtype
         output = Output(
             ARRAY_NAME, (1, 1, size, 1), dtype or image.dtype, Layout("nd"), attributes=attributes, grid=grid
         )
@@ -85,11 +87,13 @@ def convert_image(
         runs = _runs(image, os.path.dirname(absolute_path(out)), bar, output.dtype.itemsize)
         if dtype is not None:
             runs = _with_nan_in_gaps(runs, image, dtype)
+        elif not attributes:
+            runs = _without_gaps(runs, image, files.source, out)
         for start, values in runs:
             cells = Range(start, start + values.size)
             file.write(ARRAY_NAME, Range(0, 1), Range(0, 1), cells, values.reshape(1, 1, -1))
         file.finish()
-    for warning in (*image.warnings, *warnings):
+    for warning in image.warnings:
         logger.warning("%s: %s", files.source, warning)
     return image.shape
 
@@ -101,27 +105,34 @@ def _open(files: ImageFiles, series: SeriesChoice, stack: ExitStack) -> Image:
         return open_image(files.source, image_format, stack, series)
     other = other_order(files.paths)
     if other is not None:
-        text = "%s is stacked before %s, because digits are compared as whole numbers. If the names are %s, rename them"
-        logger.warning(text, other.second, other.first, other.reading)
+        sentence = (
+            f"the order of the files is unclear. {other.second} comes before {other.first} if digits are compared as"
+            f" whole numbers, but not if the names are {other.reading}"
+        )
+        remedy = "Rename them, or make links to them, with the numbers 000, 001 and so on in the right order."
+        raise ArgumentError("source", f"the pattern {files.source}", "files in one order", remedy, sentence=sentence)
     return open_stack(files.paths, series)
 
 
-def _fill_attribute(image: Image, out: str, warnings: list[str]) -> dict[str, object]:
-    """Return the attribute that marks the missing cells of a copy in the type of ``image``, or add a warning."""
-    values = set(image.no_data)
-    if values == {None}:
-        return {}
-    if len(values) > 1:
-        warnings.append("its slices differ in their no-data values, so these look like data. --dtype makes them NaN")
-        return {}
-    [value] = values
-    if extension_of(out) in FLAT_FORMATS:
-        warnings.append(
-            f"{out} cannot hold the no-data value {value!s}, so its gaps look like data. Name an HDF5 file, or make"
-            " them NaN with --dtype float32"
-        )
+def _fill_attribute(image: Image, out: str) -> dict[str, object]:
+    """Return the attribute that marks the missing cells of a copy in the type of ``image``; none if it cannot."""
+    value, *other_values = set(image.no_data)
+    if value is None or other_values or extension_of(out) in FLAT_FORMATS:
         return {}
     return {"_FillValue": np.full(1, value, image.dtype)}
+
+
+def _without_gaps(runs: Iterator[ElementRun], image: Image, source: str, out: str) -> Iterator[ElementRun]:
+    """Yield ``runs`` for a copy that cannot mark missing cells. Raises ArgumentError if there is one."""
+    for run in runs:
+        no_data = image.no_data_at(run.start)
+        if no_data is not None and (run.values == no_data).any():
+            reason = "its slices differ in that value" if len(set(image.no_data)) > 1 else f"{out} cannot mark them"
+            found = f"cells with the no-data value {no_data!s}"
+            sentence = f"{source} has {found}, which would look like data, because {reason}"
+            remedy = f"To make them NaN, pass --dtype {np.promote_types(image.dtype, np.float32).name}."
+            raise ArgumentError("source", found, "a copy that marks them", remedy, sentence=sentence)
+        yield run
 
 
 def _with_nan_in_gaps(runs: Iterator[ElementRun], image: Image, dtype: np.dtype) -> Iterator[ElementRun]:

@@ -107,12 +107,17 @@ def test_numbers_outside_a_valid_range_are_refused():
         cqsa.attention(Q, K, zarr.create_array({}, data=V, attributes={"valid_max": 1}))
 
 
-def test_a_fill_value_of_zero_in_zarr_2_is_ambiguous(caplog):
-    named = {"zarr_format": 2, "fill_value": 0, "attributes": {"_ARRAY_DIMENSIONS": ["t", "f"]}}
-    with pytest.raises(cqsa.ArgumentError, match="fill_value = 0"):
-        cqsa.attention(Q, K, zarr.create_array({}, data=V.astype("i2"), **named))
-    assert_close(cqsa.attention(Q, K, zarr.create_array({}, data=V.round(), **named)), dense(Q, K, V.round()))
-    assert "zeros are used as data" in caplog.text
+@pytest.mark.parametrize("dtype", ["i2", "f8"])
+def test_a_fill_value_of_zero_in_zarr_2_is_ambiguous(dtype):
+    group = zarr.open_group("x.zarr", mode="w", zarr_format=2)
+    array = group.create_array("v", shape=V.shape, dtype=dtype, fill_value=0)
+    array.attrs["_ARRAY_DIMENSIONS"] = ["t", "f"]
+    array[:] = V.round()
+    for v in (array, "x.zarr/v"):
+        with pytest.raises(cqsa.ArgumentError, match=r"fill_value = 0.*fillna\(0\)"):
+            cqsa.attention(Q, K, v)
+    advised = xarray.open_zarr("x.zarr", consolidated=False).v.fillna(0)
+    np.testing.assert_allclose(cqsa.attention(Q, K, advised), dense(Q, K, V.round()), atol=1e-5)
 
 
 def test_an_unused_fill_value_does_no_harm():

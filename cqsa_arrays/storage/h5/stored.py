@@ -27,6 +27,7 @@ from ..metadata.conventions import (
     refuse_reversed_axes,
     reversing_program,
     shown,
+    stated_calendar,
 )
 from ..metadata.encoding import encoding_of, unapplied_type
 from ..metadata.netcdf import netcdf_shape, scales_of
@@ -91,6 +92,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         layout_attribute = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else None
         units = stated_unit(dataset.attrs)
         times = time_unit(dataset.attrs) if units else None
+        calendar = stated_calendar(dataset.attrs) if units else ""
         unapplied = unapplied_type(dataset, dtype, encoding)
         nan_fill = nan_fill_of(dataset, dtype)
     if shape is None:  # HDF5's null dataspace
@@ -136,6 +138,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         unapplied_type=unapplied,
         holds_flags=flags is not None,
         nan_fill=nan_fill,
+        calendar=calendar,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import logging
 import math
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -11,14 +12,17 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
+from ...system.errors import StorageError
 from ...system.units import counted, format_bytes
 from ..boxes.tiles import Box, Shape, split, tile_shape, whole
+
+logger = logging.getLogger("cqsa_arrays")
 
 PIECE_BYTES = 32 << 20
 """The size of the pieces in which an image is read. A conversion holds a few of them at a time."""
 
 SeriesChoice = int | Literal["all"] | None
-"""The series of a TIFF file to read: one by its number, all of them, or the first that the file itself holds."""
+"""The series of a TIFF file to read: one by its number, all of them, or the only one that the file itself holds."""
 
 # No stream of DEFLATE expands by more than this factor.
 _MAX_GZIP_RATIO = 1032
@@ -41,8 +45,9 @@ class ElementBox(NamedTuple):
 class Image(NamedTuple):
     """An array in a file. Its ``pieces`` hold each element once, and are read while they are iterated.
 
-    ``warnings`` are about things that do not prevent a copy, such as further images in the file. ``no_data`` has
-    the value that marks missing cells, or None, for each of the equal parts from which the image was stacked.
+    ``warnings`` are about things that do not prevent a copy, such as a tag that cannot be read. ``no_data`` has the
+    value that marks missing cells, or None, for each of the equal parts from which the image was stacked. If the stored
+    ``dtype`` cannot hold its values, because they are scaled or have NaN, ``float_dtype`` can.
     """
 
     shape: tuple[int, ...]
@@ -50,6 +55,7 @@ class Image(NamedTuple):
     pieces: Iterator[ElementRun | ElementBox]
     warnings: Sequence[str] = ()
     no_data: tuple[np.generic | None, ...] = (None,)
+    float_dtype: np.dtype | None = None
 
     def no_data_at(self, element: int) -> np.generic | None:
         """Return the value that marks missing cells in the part that has this ``element`` of the C order."""
@@ -69,7 +75,9 @@ def stacked(
                 yield ElementRun(number * math.prod(first.shape) + run.start, run.values)
 
     no_data = tuple(value for image in images for value in image.no_data)
-    return Image((len(images), *first.shape), first.dtype, runs(), warnings, no_data)
+    floats = [image.float_dtype for image in images if image.float_dtype is not None]
+    float_dtype = np.result_type(*floats) if floats else None
+    return Image((len(images), *first.shape), first.dtype, runs(), warnings, no_data, float_dtype)
 
 
 def piece_elements(element_bytes: int) -> int:
@@ -93,10 +101,17 @@ def check_size(path: str, stream: BufferedIOBase, needed_bytes: int) -> None:
         raise EOFError(f"it is truncated, and ends before the {format_bytes(needed_bytes)} that its header describes")
 
 
-def read_to_end(stream: BufferedIOBase, warnings: list[str]) -> None:
-    """Read what follows the image in a stream, and warn if there is anything. gzip compares its checksum at the end."""
+def read_to_end(stream: BufferedIOBase, slice_bytes: int, library: str) -> None:
+    """Read what follows the image in a stream, so that gzip compares its checksum.
+
+    Raises StorageError if that may be another slice of ``slice_bytes``. The advice names the ``library`` of the format.
+    """
     rest_bytes = 0
     while block := stream.read(PIECE_BYTES):
         rest_bytes += len(block)
+    text = f"the image has {counted(rest_bytes, 'byte')} more than its header describes"
+    if rest_bytes >= slice_bytes:
+        remedy = f"If the header is right, load it with {library}, and save it with np.save."
+        raise StorageError(f"{text}, so the copy may lack slices. {remedy}")
     if rest_bytes:
-        warnings.append(f"it has {counted(rest_bytes, 'byte')} more than its header describes, which may be wrong")
+        logger.info(text)

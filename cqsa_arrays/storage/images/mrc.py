@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -13,9 +14,11 @@ import mrcfile
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.errors import StorageError
+from ...system.errors import ArgumentError, StorageError
 from .formats import MRC, format_of_file, open_unpacked
 from .image import ElementRun, Image, check_size, piece_elements, read_to_end
+
+logger = logging.getLogger("cqsa_arrays")
 
 # IMOD writes this number and its flags to spare bytes of the header. See mrc_format.txt in its documentation.
 _IMOD_STAMP = 1146047817
@@ -39,10 +42,9 @@ def read(path: str, stack: ExitStack) -> Image:
     stream = stack.enter_context(open_unpacked(path))
     check_size(path, stream, offset + math.prod(shape) * dtype.itemsize)
     stream.seek(offset)
-    warnings: list[str] = []
     if dtype == np.int8:
-        dtype = _byte_dtype(header, warnings)
-    return Image(shape, dtype, _runs(stream, math.prod(shape), dtype, warnings), warnings)
+        dtype = _byte_dtype(header, path)
+    return Image(shape, dtype, _runs(stream, shape, dtype))
 
 
 def _header(path: str) -> Any:
@@ -72,25 +74,28 @@ def _has_two_values_in_a_byte(header: Any) -> bool:
     return bool(flags & _IMOD_TWO_VALUES_IN_A_BYTE or (has_packed_title and header.ny > 1.5 * header.nx))
 
 
-def _byte_dtype(header: Any, warnings: list[str]) -> np.dtype:
+def _byte_dtype(header: Any, path: str) -> np.dtype:
     """Return the type of mode 0. It is signed in the standard of 2014, but was often unsigned before."""
     flags = _imod_flags(header)
     has_unsigned_range = 0 <= header.dmin <= header.dmax <= 255 and header.dmax > 127
     if flags is not None and flags & _IMOD_SIGNED_BYTES:
         if has_unsigned_range:
-            warnings.append(f"its bytes are copied as signed, as IMOD's flag says, but its maximum is {header.dmax:g}")
+            found = f"bytes that are signed, as IMOD's flag says, but whose maximum is {header.dmax:g}"
+            remedy = "Save mrcfile.read(name) with np.save if they are signed, and its .view('uint8') if they are not."
+            raise ArgumentError("source", found, "bytes with one meaning", remedy, sentence=f"{path} has {found}")
         return np.dtype(np.int8)
     if flags is None and not has_unsigned_range:
         return np.dtype(np.int8)
     evidence = "IMOD's flag" if flags is not None else f"the maximum of {header.dmax:g}"
-    warnings.append(f"its bytes are copied as unsigned, as {evidence} in its header says. mrcfile reads them as signed")
+    logger.info("%s: its bytes are copied as unsigned, as %s says. mrcfile reads them as signed", path, evidence)
     return np.dtype(np.uint8)
 
 
-def _runs(stream: BufferedIOBase, size: int, dtype: np.dtype, warnings: list[str]) -> Iterator[ElementRun]:
+def _runs(stream: BufferedIOBase, shape: tuple[int, ...], dtype: np.dtype) -> Iterator[ElementRun]:
+    size = math.prod(shape)
     for elements in Range(0, size).split(piece_elements(dtype.itemsize)):
         content = stream.read(len(elements) * dtype.itemsize)
         if len(content) < len(elements) * dtype.itemsize:
             raise EOFError("it is truncated")
         yield ElementRun(elements.start, np.frombuffer(content, dtype))
-    read_to_end(stream, warnings)
+    read_to_end(stream, math.prod(shape[-2:]) * dtype.itemsize, "mrcfile")

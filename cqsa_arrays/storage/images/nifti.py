@@ -39,22 +39,19 @@ def read(path: str, stack: ExitStack) -> Image:
         raise ValueError("its header does not say where the voxels begin")
     voxel = _values(proxy, (slice(0, 1),) * len(shape))  # scaling changes the type
     colours = voxel.shape[len(shape) :]
-    warnings: list[str] = []
-    return Image(shape + colours, voxel.dtype, _boxes(proxy, stream, voxel.nbytes, colours, warnings), warnings)
+    return Image(shape + colours, voxel.dtype, _boxes(proxy, stream, voxel.nbytes, colours))
 
 
 def _end_of_voxels(proxy: Any) -> int:
     return int(proxy.offset + math.prod(map(int, proxy.shape)) * proxy.dtype.itemsize)
 
 
-def _boxes(
-    proxy: Any, stream: BufferedIOBase, voxel_bytes: int, colours: tuple[int, ...], warnings: list[str]
-) -> Iterator[ElementBox]:
+def _boxes(proxy: Any, stream: BufferedIOBase, voxel_bytes: int, colours: tuple[int, ...]) -> Iterator[ElementBox]:
     for reversed_box in slabs(proxy.shape[::-1], piece_elements(voxel_bytes)):  # the first axis varies fastest
         box = reversed_box[::-1]
         yield ElementBox(box + whole(colours), _values(proxy, key_of(box)))
     stream.seek(_end_of_voxels(proxy))  # a memory map of nibabel may have moved the position
-    read_to_end(stream, warnings)
+    read_to_end(stream, math.prod(map(int, proxy.shape[:2])) * proxy.dtype.itemsize, "nibabel")
 
 
 def _values(proxy: Any, key: tuple[slice, ...]) -> np.ndarray:

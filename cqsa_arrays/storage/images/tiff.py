@@ -6,24 +6,27 @@ A file is judged by its offsets and sizes. What tifffile logs, and whether it fi
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any
 
 import numpy as np
 
+from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from ...system.units import counted
-from .image import ElementRun, Image, SeriesChoice, stacked
+from .image import ElementRun, Image, SeriesChoice, piece_elements, stacked
 from .no_data import NoData, parse_no_data
-from .scaling import describe_scaling
+from .scaling import Scaling, parse_scaling
 from .tiff_pixels import check_series, series_runs
 from .tiff_series import SeriesSelector
 
 _METADATA_TAG = 42112
 _NO_DATA_TAG = 42113
 _GEO_KEYS_TAG = 34735
-_LERC = 34887
+# Scaling an element takes its value, its band and a factor.
+_SCALING_BYTES = 24
 
 
 def read(path: str, stack: ExitStack, choice: SeriesChoice = None, pattern_files: int = 0) -> Image:
@@ -38,7 +41,7 @@ def read(path: str, stack: ExitStack, choice: SeriesChoice = None, pattern_files
         empty_segments = check_series(
             series, selection.file, selector.directories, may_lack_planes=selection.may_lack_planes
         )
-        images.append(_image(series, empty_segments))
+        images.append(_image(series, empty_segments, may_lack_planes=selection.may_lack_planes))
     image = _stack_of_series(images, path) if choice == "all" else images[0]
     return image._replace(warnings=[*selector.warnings, *image.warnings])
 
@@ -54,23 +57,49 @@ def _silence_tifffile(stack: ExitStack) -> None:
     stack.callback(logger.removeFilter, drop)
 
 
-def _image(series: Any, empty_segments: int) -> Image:
+def _image(series: Any, empty_segments: int, *, may_lack_planes: bool) -> Image:
     keyframe = series.keyframe
     warnings: list[str] = []
     no_data = _no_data(keyframe, warnings) if series.transform is None else None
-    if empty_segments and no_data is None:
-        if not keyframe.is_tiled and _GEO_KEYS_TAG not in keyframe.tags:  # only GDAL leaves out strips on purpose
+    lacks_cells = may_lack_planes and any(page is None for page in series)
+    if empty_segments and no_data is None and _GEO_KEYS_TAG not in keyframe.tags:  # GDAL leaves out zeros on purpose
+        if not keyframe.is_tiled:
             raise EOFError(f"it lacks {counted(empty_segments, 'strip')}")
-        warnings.append(f"it leaves {empty_segments} of its strips or tiles empty, and the copy has zeros there")
-    scaling = describe_scaling(str(keyframe.tags.valueof(_METADATA_TAG, "")))
-    if scaling:
-        warnings.append(f"the copy has its stored numbers, without its {scaling}. They mean number * scale + offset")
+        warnings.append(f"it leaves {empty_segments} of its tiles empty, and the copy has NaN there")
+        lacks_cells = True
     if len(series.levels) > 1:
         warnings.append(f"the copy leaves out {counted(len(series.levels) - 1, 'level')} of lower resolution")
-    if keyframe.compression == _LERC and series.dtype.kind == "f":
-        warnings.append("it is compressed with LERC, so any NaN is copied as 0. Save it with another compression")
+
+    float_dtype = None
+    empty_value = keyframe.dtype.type(0) if no_data is None else no_data.value
+    if lacks_cells and no_data is None:
+        float_dtype = series.dtype if series.dtype.kind == "f" else np.promote_types(series.dtype, np.float32)
+        empty_value = float_dtype.type(np.nan)
+    runs = _runs(series, no_data, empty_value)
     marker = None if no_data is None or np.isnan(no_data.value) else no_data.value
-    return Image(tuple(map(int, series.shape)), series.dtype, _runs(series, no_data), warnings, (marker,))
+    scaling = _scaling(keyframe)
+    if scaling is not None:
+        runs = _scaled(runs, scaling, marker)
+        float_dtype = np.dtype(np.float64)
+        marker = None
+    return Image(tuple(map(int, series.shape)), series.dtype, runs, warnings, (marker,), float_dtype)
+
+
+def _scaling(page: Any) -> Scaling | None:
+    planes, *cells, samples = page.shaped
+    band_elements = math.prod(cells) if planes > 1 else 1
+    return parse_scaling(str(page.tags.valueof(_METADATA_TAG, "")), planes * samples, band_elements)
+
+
+def _scaled(runs: Iterator[ElementRun], scaling: Scaling, marker: np.generic | None) -> Iterator[ElementRun]:
+    """Yield the values that ``runs`` stand for, with NaN for the ``marker`` of missing cells."""
+    for start, stored in runs:
+        numbers = stored.reshape(-1)
+        for cells in Range(0, numbers.size).split(piece_elements(_SCALING_BYTES)):
+            values = scaling.applied(numbers[cells.slice], start + cells.start)
+            if marker is not None:
+                values[numbers[cells.slice] == marker] = np.nan
+            yield ElementRun(start + cells.start, values)
 
 
 def _no_data(page: Any, warnings: list[str]) -> NoData | None:
@@ -89,8 +118,7 @@ def _no_data(page: Any, warnings: list[str]) -> NoData | None:
     return no_data
 
 
-def _runs(series: Any, no_data: NoData | None) -> Iterator[ElementRun]:
-    empty_value = series.keyframe.dtype.type(0) if no_data is None else no_data.value
+def _runs(series: Any, no_data: NoData | None, empty_value: np.generic) -> Iterator[ElementRun]:
     for start, values in series_runs(series, empty_value):
         if no_data is not None:
             yield ElementRun(start, no_data.unified(values))

@@ -26,6 +26,7 @@ from .tiff_segments import (
 _NO_PREDICTOR = 1
 _INTEGER_PREDICTOR = 2
 _FLOAT_PREDICTOR = 3
+_LERC = 34887
 
 
 class Segment(NamedTuple):
@@ -37,10 +38,10 @@ class Segment(NamedTuple):
 
 def read_page(page: Any, empty_value: np.generic) -> np.ndarray:
     """Return all values of ``page``, with ``empty_value`` in its empty segments. Raises EOFError."""
-    if not _is_compressed_array(page.keyframe) and not empty_segments(page):
+    if not (_is_compressed_array(page.keyframe) or _has_lerc_floats(page.keyframe) or empty_segments(page)):
         check_lengths(page)
         return page.asarray()  # in several threads
-    values = np.empty(page.keyframe.shaped, page.keyframe.dtype)
+    values = np.empty(page.keyframe.shaped, empty_value.dtype)
     for (plane, depth, row, column, _), segment in read_segments(page, empty_value):
         layers, rows, columns, _ = segment.shape
         values[plane, depth : depth + layers, row : row + rows, column : column + columns] = segment
@@ -53,13 +54,16 @@ def read_segments(page: Any, empty_value: np.generic) -> Iterator[Segment]:
     _, depths, rows, columns, _ = keyframe.shaped
     if _is_compressed_array(keyframe):
         segments = (_decode(page, index) for index in range(math.prod(keyframe.chunked)))
+    elif _has_lerc_floats(keyframe):
+        check_lengths(page)
+        segments = (_decode_lerc(page, index) for index in range(math.prod(keyframe.chunked)))
     else:
         check_lengths(page)
         # With more workers or a larger buffer, tifffile would decode many segments ahead.
         segments = page.segments(maxworkers=1, buffersize=1)
     for values, corner, shape in segments:
         if values is None:  # a sparse file leaves out empty tiles
-            values = np.full(shape, empty_value, keyframe.dtype)
+            values = np.full(shape, empty_value)
         _, depth, row, column, _ = corner
         yield Segment(corner, values[: depths - depth, : rows - row, : columns - column])
 
@@ -72,6 +76,22 @@ def _is_compressed_array(keyframe: Any) -> bool:
         and keyframe.dtype.kind in "iuf"
         and keyframe.bitspersample == 8 * keyframe.dtype.itemsize
     )
+
+
+def _has_lerc_floats(keyframe: Any) -> bool:
+    return bool(keyframe.compression == _LERC and keyframe.dtype.kind == "f")
+
+
+def _decode_lerc(page: Any, index: int) -> tuple[np.ndarray | None, tuple[int, ...], tuple[int, ...]]:
+    """Like ``_decode``. LERC keeps the places of NaN in a mask, which tifffile ignores."""
+    stored = None if is_empty(page, index) else stored_bytes(page, index)
+    values, corner, shape = page.keyframe.decode(stored, index)
+    if stored is None:
+        return None, corner, shape
+    _, is_valid = tifffile.TIFF.DECOMPRESSORS[_LERC](stored, masks=True)
+    if is_valid is not None:
+        values = np.where(is_valid.reshape(*values.shape[:3], -1), values, np.nan)
+    return values, corner, shape
 
 
 def _decode(page: Any, index: int) -> tuple[np.ndarray | None, tuple[int, ...], tuple[int, ...]]:

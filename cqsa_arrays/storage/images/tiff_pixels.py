@@ -64,19 +64,19 @@ def check_series(series: Any, file: Any, directories: Directories, *, may_lack_p
 
 
 def series_runs(series: Any, empty_value: np.generic) -> Iterator[ElementRun]:
-    """Yield the stored values of a checked series, with ``empty_value`` in empty segments and 0 in absent planes."""
+    """Yield the stored values of a checked series, with ``empty_value`` in empty segments and absent planes."""
     if is_contiguous(series):
         yield from _plain_runs(series.keyframe, series.dataoffset, series.size)
         return
     for number, page in enumerate(series):
-        runs = _zero_runs(series.keyframe) if page is None else _page_runs(page, empty_value)
+        runs = _empty_runs(series.keyframe, empty_value) if page is None else _page_runs(page, empty_value)
         for start, values in runs:
             yield ElementRun(number * series.keyframe.size + start, values)
 
 
-def _zero_runs(keyframe: Any) -> Iterator[ElementRun]:
-    for elements in Range(0, keyframe.size).split(piece_elements(keyframe.dtype.itemsize)):
-        yield ElementRun(elements.start, np.zeros(len(elements), keyframe.dtype))
+def _empty_runs(keyframe: Any, empty_value: np.generic) -> Iterator[ElementRun]:
+    for elements in Range(0, keyframe.size).split(piece_elements(empty_value.itemsize)):
+        yield ElementRun(elements.start, np.full(len(elements), empty_value))
 
 
 def _page_runs(page: Any, empty_value: np.generic) -> Iterator[ElementRun]:
@@ -85,7 +85,7 @@ def _page_runs(page: Any, empty_value: np.generic) -> Iterator[ElementRun]:
         yield from _plain_runs(page, page.dataoffsets[0], keyframe.size)
         return
     with _opened(page):
-        if keyframe.size <= piece_elements(keyframe.dtype.itemsize):
+        if keyframe.size <= piece_elements(empty_value.itemsize):
             yield ElementRun(0, read_page(page, empty_value))
         else:
             yield from _segment_runs(page, empty_value)
@@ -116,7 +116,7 @@ def _segment_runs(page: Any, empty_value: np.generic) -> Iterator[ElementRun]:
     _, _, height, width, samples = keyframe.shaped  # planes of samples and depth come first
     row_size = width * samples
     tile_columns = keyframe.tilewidth if keyframe.is_tiled else width
-    tile_bytes = math.prod(keyframe.chunks) * keyframe.dtype.itemsize
+    tile_bytes = math.prod(keyframe.chunks) * empty_value.itemsize
     band_columns = tile_columns * piece_elements(tile_bytes)
 
     def band_corner(segment: Segment) -> tuple[int, ...]:

@@ -138,8 +138,8 @@ class SeriesSelector:
             for series in all_series[1:]:
                 if series.shape == chosen[0].shape:
                     check_series(series, file, self.directories)
-        self._warn_of_other_series(len(all_series), 0, chosen[0])
-        self._warn_of_unused_pages(file, all_series)
+        self._refuse_other_series(1 + sum(not series.keyframe.is_reduced for series in all_series[1:]))
+        self._refuse_unused_pages(file, all_series, 0)
         return Selection(file, chosen)
 
     def _select_ome(self, description: OmeDescription) -> Selection:
@@ -167,9 +167,9 @@ class SeriesSelector:
             self._warn_of_absent_planes(series)
         elif lacks_planes and may_be_outdated and series[0].keyframe.compression != UNCOMPRESSED:
             return self._select_pages()
-        self._warn_of_other_series(len(images), numbers[0], series[0])
+        self._refuse_other_series(len(own_numbers))
         if set(own_numbers) <= set(numbers):
-            self._warn_of_unused_pages(file, series)
+            self._refuse_unused_pages(file, series, numbers[0])
         return Selection(file, series, may_lack_planes)
 
     def _has_described_pages(
@@ -217,13 +217,12 @@ class SeriesSelector:
             raise ArgumentError("series", str(self._choice), f"at most {count - 1}", remedy)
         return [self._choice]
 
-    def _warn_of_other_series(self, count: int, number: int, series: Any) -> None:
+    def _refuse_other_series(self, count: int) -> None:
+        """Raise ArgumentError if none is chosen among the ``count`` series that the file itself holds."""
         if self._choice is None and count > 1:
-            which = "the first" if number == 0 else f"number {number}"
-            self.warnings.append(
-                f"only {which} of its {count} series is copied, of shape {series.shape}. Choose one with --series N,"
-                " counted from 0, or stack series of equal shape with --series all"
-            )
+            sentence = f"{self._path} has {count} series, and a copy of one would leave out the others"
+            remedy = "Choose one with --series N, counted from 0, or stack series of equal shape with --series all."
+            raise ArgumentError("source", f"{count} series", "one series", remedy, sentence=sentence)
 
     def _warn_of_absent_planes(self, all_series: Sequence[Any]) -> None:
         absent = [(series, number) for series in all_series for number, page in enumerate(series) if page is None]
@@ -231,15 +230,21 @@ class SeriesSelector:
         corner = np.unravel_index(number * series.keyframe.size, series.shape)
         index = ", ".join(map(str, corner[: -len(series.keyframe.shape)]))
         self.warnings.append(
-            f"its OME description has no page for {counted(len(absent), 'plane')}, and the copy has zeros there. The"
+            f"its OME description has no page for {counted(len(absent), 'plane')}, and the copy has gaps there. The"
             f" first missing plane is [{index}] of a series of shape {series.shape}"
         )
 
-    def _warn_of_unused_pages(self, file: Any, all_series: Sequence[Any]) -> None:
+    def _refuse_unused_pages(self, file: Any, all_series: Sequence[Any], number: int) -> None:
+        """Raise ArgumentError for pages outside all series, unless a series is chosen by its ``number``."""
         levels = [level for series in all_series for level in series.levels if not level.keyframe.is_subifd]
         unused = len(self.directories.offsets) - sum(_pages_in(file, level) for level in levels)
-        if unused > 0:
-            self.warnings.append(f"the copy leaves out {counted(unused, 'page')} that its description does not mention")
+        if unused > 0 and not isinstance(self._choice, int):
+            found = f"{counted(unused, 'page')} that its description does not mention"
+            remedy = (
+                f"To leave them out, pass --series {number}. To keep them, stack the pages of tifffile.TiffFile(name),"
+                " and save that with np.save."
+            )
+            raise ArgumentError("source", found, "a whole image", remedy, sentence=f"{self._path} has {found}")
 
     def _warn_of_unmatched_files(self, description: OmeDescription) -> None:
         files = max((1 + len(image.other_files) for image in description.images if image.is_own), default=0)

@@ -222,6 +222,11 @@ def no_data_attributes(array: Any) -> dict[str, Any]:
     return {name: value for name, value in stated.items() if not np.isnan(np.asarray(value, np.float64)).all()}
 
 
+def stated_calendar(attributes: Mapping[str, Any]) -> str:
+    """Return the attribute ``calendar``; "" if there is none."""
+    return shown(attributes["calendar"]).strip("'") if "calendar" in attributes else ""
+
+
 def names_bfloat16(attribute: object) -> bool:
     """Whether an attribute ``dtype`` says that 16-bit elements are the bits of bfloat16.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -24,8 +23,6 @@ from ..dtypes import element_dtype
 from ..flags import refuse_boolean_parts, refuse_flags
 from ..layout import LAYOUTS, LSE_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
 from ..layout_attribute import stated_layout
-from ..libraries.backing import backing_datasets, sliced_by_dask
-from ..libraries.blosc_chunks import check_backing_chunks
 from ..libraries.dask_arrays import dask_array_in, loaded
 from ..libraries.dataset_storage import is_virtual
 from ..libraries.device import DeviceSource
@@ -45,11 +42,10 @@ from ..source import SourceMaker, TokenSource
 from ..stored_array import refuse_reversed_array
 from .advice import conversion_advice
 from .archives import READ_ERRORS
-from .inspection import flaw_of_sources, require_sources, with_sources
+from .backing_checks import check_backing_datasets
+from .inspection import require_sources, with_sources
 from .named import refuse_parts
 from .references import names_files
-
-logger = logging.getLogger("cqsa_arrays")
 
 EXPECTED = "an array or the name of a file"
 
@@ -154,7 +150,7 @@ def _sliced_source(
         layout = view_layout(dataset, rank, argument, layout)
     elif layout is None:
         layout = layout_of_open_zarr(array)
-    warn_of_backing_datasets(array, argument)
+    check_backing_datasets(array, argument)
     dtype = element_dtype(element_type(array, argument), argument)
     axes = parse_layout(layout, rank, argument)
     source = SlicedSource(array, dtype, axes, argument, positions=positions)
@@ -177,25 +173,6 @@ def layout_of_open_zarr(array: Any) -> Layout | None:
     name = stated_layout(array.attrs, dimensions(array), array.shape, str(array.store_path))
     is_usable = isinstance(name, str) and name in LAYOUTS + LSE_LAYOUTS and len(name) == array.ndim
     return Layout(name) if is_usable else None
-
-
-def warn_of_backing_datasets(array: Any, argument: str) -> None:
-    """Warn if the library of ``array`` would misread the h5py datasets behind it."""
-    check_backing_chunks(array, argument)
-    _warn_of_lost_records(array, argument)
-    for backing in backing_datasets(array):
-        flaw = flaw_of_sources(backing)
-        if flaw is not None:  # no error, because nothing tells here whether the call continues a job
-            logger.warning("%s is read from %s. %s", argument, flaw.found, flaw.remedy)
-
-
-def _warn_of_lost_records(array: Any, argument: str) -> None:
-    """Warn if ``array`` is a view of h5py or Dask, and so has only the written records of a short netCDF variable."""
-    wrapped = sliced_by_dask(array) if library_of(array) == "dask" else [viewed_dataset(array)]
-    for dataset in filter(is_dataset, wrapped):
-        if dataset and is_short(dataset):
-            text = "%s is a view of %s, which lacks the last records of its netCDF dimension. Pass the dataset itself"
-            logger.warning(text, argument, dataset.name)
 
 
 def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:

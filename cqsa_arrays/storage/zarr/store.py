@@ -31,7 +31,13 @@ from ..layout_attribute import stated_layout
 from ..libraries.blosc_chunks import with_checked_chunks
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_errors, read_slice
-from ..metadata.conventions import describe_encoding, names_bfloat16, nan_fill_of, refuse_nullable_column
+from ..metadata.conventions import (
+    describe_encoding,
+    names_bfloat16,
+    nan_fill_of,
+    refuse_nullable_column,
+    stated_calendar,
+)
 from ..metadata.encoding import Encoding, encoding_of, unapplied_type
 from ..metadata.quantities import stated_unit
 from ..metadata.times import time_unit
@@ -39,6 +45,7 @@ from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..opening.signatures import first_bytes
 from ..source import Source, TokenSource
 from ..stored_array import WHOLE_FILE, StoredArray
+from .version import require_zarr_3
 
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
 # Memory for the entry of one chunk in the directory of an open archive.
@@ -263,13 +270,14 @@ def stored(
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
         units=stated_unit(array.attrs), unapplied_type=unapplied_type(array, dtype, encoding),
-        time_unit=time_unit(array.attrs),
+        time_unit=time_unit(array.attrs), calendar=stated_calendar(array.attrs),
         nan_fill=nan_fill_of(array, dtype),
     )  # fmt: skip
 
 
 def dimensions(array: Any) -> tuple[str, ...] | None:
     """Return the names of the dimensions; None unless each axis has one. Version 2 has them as xarray stores them."""
+    require_zarr_3("array")
     names = getattr(array.metadata, "dimension_names", None) or array.attrs.get("_ARRAY_DIMENSIONS")
     are_strings = isinstance(names, (list, tuple)) and all(isinstance(name, str) for name in names)
     return tuple(names) if are_strings and len(names) == array.ndim else None
@@ -366,6 +374,7 @@ def open_array(file: str, name: str, argument: str) -> Any:
         found = f"{store}, a Zarr array"
         sentence = f"reading {store} needs the package zarr, which is not installed"
         raise ArgumentError(argument, found, "the package zarr", remedy, sentence=sentence) from error
+    require_zarr_3(argument)
     try:
         if zipped:
             array = zarr.open_array(zarr.storage.ZipStore(store, mode="r"), path=_zipped_arrays(store)[name], mode="r")

@@ -156,10 +156,12 @@ def test_unwritten_flags_of_netcdf_are_refused(members, base):
 
 
 @pytest.mark.parametrize("way", ["netCDF4", "h5netcdf"])
-def test_the_open_variable_of_an_enum_is_still_read_as_its_library_reads_it(way, stack):
+def test_the_open_variable_of_an_enum_is_refused_as_a_bias_and_works_as_a_mask(way, stack):
     write_netcdf(FALSE_TRUE, "u1")
-    result = cqsa.attention(Q, K, V, bias=given_as(way, stack, "flags.nc"))
-    np.testing.assert_allclose(result, cqsa.attention(Q, K, V, bias=1.0 * KEEP))
+    flags = given_as(way, stack, "flags.nc")
+    with pytest.raises(ArgumentError, match="pass it as the mask"):
+        cqsa.attention(Q, K, V, bias=flags)
+    np.testing.assert_allclose(cqsa.attention(Q, K, V, mask=flags), cqsa.attention(Q, K, V, mask=KEEP))
 
 
 @pytest.mark.parametrize("kind", ["R", "wide", "8 bits", "16 bits, big-endian"])

@@ -32,7 +32,7 @@ def write(name, planes, *images, **options):
 
 
 def only(planes):
-    expected = np.zeros_like(IMAGE)
+    expected = np.full(IMAGE.shape, np.nan, "f4")
     for plane in planes:
         expected[plane] = IMAGE[plane]
     return expected

@@ -107,23 +107,45 @@ def test_unusual_tiff_files_equal_what_tifffile_reads(piece_bytes, monkeypatch):
     with tifffile.TiffWriter("apart.tif") as file:
         for plane in VOLUME:
             file.write(plane, metadata=None)
-    for name in ("one-page.tif", "bits.tif", "sparse.tif", "apart.tif"):
+    for name in ("one-page.tif", "bits.tif", "apart.tif"):
         assert_same(copy_of(name), tifffile.imread(name))
+    sparse = tifffile.imread("sparse.tif").astype("f4")
+    sparse[:16, 16:] = sparse[16:, :16] = np.nan
+    assert_same(copy_of("sparse.tif"), sparse)
     gel_tags = [(33445, "I", 1, 2, True), (33446, "2I", 1, (1, 4), True)]  # square roots, and their scale
     tifffile.imwrite("gel.tif", VOLUME[0], extratags=gel_tags, metadata=None)
     assert_same(copy_of("gel.tif"), VOLUME[0].astype("f4") ** 2 / 4)
 
 
-def test_further_series_and_bytes_get_a_warning(capsys):
+def test_further_series_and_slices_are_refused_but_not_padding(capsys):
     with tifffile.TiffWriter("a.tif") as file:
         file.write(VOLUME)
         file.write(VOLUME[0, :5])
-    assert "only the first of its 2 series" in run_without_trial(capsys, "convert", "a.tif", "-o", "a.npy").err
-    assert_same(np.load("a.npy"), VOLUME)
+    assert "has 2 series" in refusal(capsys, "a.tif")
+    assert_same(copy_of("a.tif", 0), VOLUME)
     for name in ("a.mrc", "a.nii"):
         write_scan(name, VOLUME)
         Path(name).write_bytes(Path(name).read_bytes() + bytes(10))
-        assert "10 bytes more" in run_without_trial(capsys, "convert", name, "-o", f"{name}.npy").err
+        assert_same(copy_of(name), VOLUME)
+        Path(name).write_bytes(Path(name).read_bytes() + VOLUME.tobytes())
+        assert "may lack slices" in refusal(capsys, name)
+
+
+def test_a_thumbnail_is_no_further_series():
+    with tifffile.TiffWriter("a.tif") as file:
+        file.write(VOLUME)
+        file.write(VOLUME[0, :5, :3], subfiletype=1, photometric="minisblack")
+    assert_same(copy_of("a.tif"), VOLUME)
+
+
+def test_slices_in_a_doubtful_order_are_refused_until_they_are_renamed(capsys):
+    names = ["z0.25.tif", "z0.5.tif"]
+    for name, plane in zip(names, VOLUME, strict=False):
+        tifffile.imwrite(name, plane)
+    assert "Rename them" in refusal(capsys, "z*.tif")
+    for number, name in enumerate(names):
+        Path(name).rename(f"z{number:03}.tif")
+    assert_same(copy_of("z*.tif"), VOLUME[:2])
 
 
 # ---- patterns

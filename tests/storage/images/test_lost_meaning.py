@@ -1,4 +1,4 @@
-"""``cqsa convert`` names what a file says about its numbers and the copy does not carry."""
+"""``cqsa convert`` applies what a file says about its numbers, or refuses it."""
 
 import struct
 from pathlib import Path
@@ -7,7 +7,9 @@ import mrcfile
 import numpy as np
 import pytest
 import tifffile
-from support.cases.image_copies import assert_same, copy_and_warnings, refusal
+from support.cases.image_copies import assert_same, copy_and_warnings, copy_of, refusal
+
+from cqsa_arrays.storage.images import image
 
 VALUES = np.arange(24, dtype="i2").reshape(4, 6)
 
@@ -17,23 +19,43 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+def scaling_tag(items):
+    """``items`` are the role, the band and the text of each factor."""
+    xml = "".join(f'<Item sample="{band}" role="{role}">{text}</Item>' for role, band, text in items)
+    return 42112, "s", 0, f"<GDALMetadata>{xml}</GDALMetadata>", True
+
+
 @pytest.mark.parametrize(
-    ("items", "warning"),
+    ("items", "expected"),
     [
-        ([("offset", "273.15"), ("scale", "0.01")], "without its scale 0.01 and offset 273.15."),
-        ([("offset", "-5"), ("scale", "1")], "without its offset -5.0."),
-        ([("scale", "1"), ("scale", "2")], "without its scale of each band."),
-        ([("offset", "0"), ("scale", "1.0"), ("description", "7")], ""),
-        ([("scale", "<")], ""),
+        ([("offset", 0, "273.15"), ("scale", 0, "0.01")], VALUES * 0.01 + 273.15),
+        ([("offset", 0, "-5"), ("scale", 0, "1")], VALUES - 5.0),
+        ([("offset", 0, "0"), ("scale", 0, "1.0"), ("description", 0, "7")], VALUES),
+        ([("scale", 0, "<")], VALUES),
     ],
 )
-def test_a_scale_or_offset_gets_a_warning(items, warning, capsys):
-    xml = "".join(f'<Item name="{role.upper()}" sample="0" role="{role}">{text}</Item>' for role, text in items)
-    tifffile.imwrite("a.tif", VALUES, extratags=[(42112, "s", 0, f"<GDALMetadata>{xml}</GDALMetadata>", True)])
+def test_a_scale_and_an_offset_are_applied(items, expected, capsys):
+    tifffile.imwrite("a.tif", VALUES, extratags=[scaling_tag(items)])
     copy, warnings = copy_and_warnings(capsys, "a.tif")
-    assert_same(copy, VALUES)
-    assert warning in warnings
-    assert bool(warning) == bool(warnings)
+    assert_same(copy, expected)
+    assert warnings == ""
+
+
+@pytest.mark.parametrize("piece_bytes", [50, 1 << 20])
+@pytest.mark.parametrize(("planes", "axis"), [("contig", -1), ("separate", 0)])
+def test_each_band_has_its_own_scale_and_gaps_stay_gaps(planes, axis, piece_bytes, monkeypatch):
+    monkeypatch.setattr(image, "PIECE_BYTES", piece_bytes)
+    tags = [scaling_tag([("scale", 1, "0,5"), ("offset", 2, "3")]), (42113, "s", 0, "7", True)]
+    bands = np.stack(3 * [VALUES], axis)
+    tifffile.imwrite("a.tif", bands, photometric="minisblack", planarconfig=planes, extratags=tags)
+    values = np.where(VALUES == 7, np.nan, VALUES)
+    assert_same(copy_of("a.tif"), np.stack([values, values / 2, values + 3], axis))
+
+
+def test_each_slice_has_its_own_scale():
+    tifffile.imwrite("a0.tif", VALUES, extratags=[(42113, "s", 0, "7", True)])
+    tifffile.imwrite("a1.tif", VALUES, extratags=[scaling_tag([("scale", 0, "0.5")])])
+    assert_same(copy_of("a*.tif"), np.stack([np.where(VALUES == 7, np.nan, VALUES), VALUES / 2]))
 
 
 @pytest.mark.parametrize(("dtype", "text"), [("f4", "-1.7976931348623157e+308"), ("f2", "-99999"), ("?", "0")])

@@ -1,11 +1,14 @@
 """The cells that a GeoTIFF marks as missing are missing in its copy too."""
 
+import os
+
 import h5py
+import imagecodecs
 import netCDF4
 import numpy as np
 import pytest
 import tifffile
-from support.cases.image_copies import assert_same, copy_and_warnings
+from support.cases.image_copies import assert_same, copy_and_warnings, refusal
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
@@ -73,11 +76,15 @@ def test_gaps_become_nan_in_a_chosen_type(dtype, marker, text, capsys):
         assert_same(np.asarray(cqsa.open(f"{new_dtype}.safetensors:/image")).astype("f8"), EXPECTED)
 
 
-def test_a_format_without_attributes_gets_a_warning_unless_the_gaps_are_nan(capsys):
-    band = write_band("a.tif", "i2", -9999, "-9999")
-    copy, warnings = copy_and_warnings(capsys, "a.tif")
-    assert_same(copy, band)
-    assert "cannot hold the no-data value -9999" in warnings
+def test_a_format_without_attributes_is_refused_unless_the_gaps_are_nan(capsys):
+    write_band("a.tif", "i2", -9999, "-9999")
+    done = run_without_trial(capsys, "convert", "a.tif", "-o", "a.npy")
+    assert (done.code, "--dtype float32" in done.err, os.listdir()) == (2, True, ["a.tif"])
+    assert_same(copy_and_warnings(capsys, "a.tif", "--dtype", "float32")[0], EXPECTED.astype("f4"))
+    band = write_band("a.tif", "i2", 1, "-9999")  # it has no gaps
+    assert_same(copy_and_warnings(capsys, "a.tif")[0], band)
+    write_band("a.tif", "f4", -9999, "-9999")
+    assert_same(copy_and_warnings(capsys, "a.tif")[0], EXPECTED.astype("f4"))
     write_band("a.tif", "f4", np.nan, "nan")
     assert copy_and_warnings(capsys, "a.tif")[1] == ""
 
@@ -104,12 +111,15 @@ def test_slices_keep_a_common_value_and_need_a_type_for_different_ones(capsys):
     assert run_without_trial(capsys, "convert", "a*.tif", "-o", "a.h5").err == ""
     with h5py.File("a.h5") as file:
         assert file["image"].attrs["_FillValue"] == 0
-    assert "differ in their no-data values" in run_without_trial(capsys, "convert", "*.tif", "-o", "b.h5").err
+    assert "its slices differ" in refusal(capsys, "*.tif")
     assert_same(copy_and_warnings(capsys, "*.tif", "--dtype", "float64")[0], np.stack(3 * [EXPECTED]))
 
 
-def test_lerc_gets_a_warning(capsys):
-    tifffile.imwrite("a.tif", VALUES.astype("f4"), compression="lerc")
+@pytest.mark.parametrize("has_gaps", [False, True])
+def test_the_gaps_of_lerc_are_nan(has_gaps, capsys):
+    values = VALUES.astype("f4")
+    strip = imagecodecs.lerc_encode(values, masks=~GAPS if has_gaps else None)
+    tifffile.imwrite("a.tif", iter([strip]), shape=values.shape, dtype="f4", compression="lerc", rowsperstrip=20)
     copy, warnings = copy_and_warnings(capsys, "a.tif")
-    assert_same(copy, VALUES.astype("f4"))
-    assert "LERC" in warnings
+    assert_same(copy, EXPECTED.astype("f4") if has_gaps else values)
+    assert warnings == ""

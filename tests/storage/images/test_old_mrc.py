@@ -7,7 +7,7 @@ from pathlib import Path
 import mrcfile
 import numpy as np
 import pytest
-from support.cases.image_copies import assert_same, copy_and_warnings, refusal
+from support.cases.image_copies import assert_same, copy_and_warnings, copy_of, refusal
 from support.cases.image_files import random_values
 
 import cqsa_arrays as cqsa
@@ -31,27 +31,31 @@ def write_changed(name, values, changes):
 
 
 @pytest.mark.parametrize(
-    ("imod_flags", "low", "high", "dtype", "warning"),
+    ("imod_flags", "low", "high", "dtype", "remark"),
     [
         (0, 0, 100, "u1", "unsigned"),
         (12, 0, -1, "u1", "unsigned"),
         (None, 3, 250, "u1", "unsigned"),
         (1, -128, 127, "i1", ""),
-        (1, 3, 250, "i1", "as signed"),
         (None, -128, 127, "i1", ""),
         (None, 0, -1, "i1", ""),
         (None, 0, 4000, "i1", ""),
     ],
 )
-def test_bytes_have_the_sign_that_the_header_gives(imod_flags, low, high, dtype, warning, capsys):
+def test_bytes_have_the_sign_that_the_header_gives(imod_flags, low, high, dtype, remark, caplog):
+    caplog.set_level("INFO", "cqsa_arrays")
     changes = {76: struct.pack("<2f", low, high)}
     if imod_flags is not None:
         changes[152] = b"IMOD" + struct.pack("<i", imod_flags)
     write_changed("a.mrc", BYTES.view("i1"), changes)
-    copy, warnings = copy_and_warnings(capsys, "a.mrc")
-    assert_same(copy, BYTES.view(dtype))
-    assert warning in warnings
-    assert bool(warning) == bool(warnings)
+    assert_same(copy_of("a.mrc"), BYTES.view(dtype))
+    assert ("unsigned" in caplog.text) == bool(remark)
+
+
+def test_a_header_that_gives_both_signs_is_refused(capsys):
+    write_changed("a.mrc", BYTES.view("i1"), {76: struct.pack("<2f", 3, 250), 152: b"IMOD" + struct.pack("<i", 1)})
+    assert "mrcfile.read(name)" in refusal(capsys, "a.mrc")
+    assert_same(mrcfile.read("a.mrc").view("uint8"), BYTES.view("u1"))
 
 
 def test_the_flag_of_imod_concerns_only_bytes(capsys):

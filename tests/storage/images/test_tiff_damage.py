@@ -136,12 +136,18 @@ def test_a_short_segment_in_the_middle_is_refused(tile, capsys):
     assert "too few pixels" in refusal(capsys, "a.tif")
 
 
-def test_empty_strips_are_refused_and_empty_tiles_get_a_warning(capsys):
+def test_empty_strips_are_refused_and_empty_tiles_are_nan_unless_gdal_left_them_out(capsys):
     tifffile.imwrite("a.tif", VOLUME[0], compression="zlib", rowsperstrip=10)
     change_tag("a.tif", "StripByteCounts", lambda lengths: (*lengths[:2], 0))
     assert "lacks 1 strip" in refusal(capsys, "a.tif")
     tifffile.imwrite("a.tif", iter([VOLUME[0, :16, :16], None]), shape=(16, 30), dtype="u2", tile=(16, 16))
-    assert "leaves 1 of its strips or tiles empty" in copy_and_warnings(capsys, "a.tif")[1]
+    copy, warnings = copy_and_warnings(capsys, "a.tif")
+    assert_same(copy, np.pad(VOLUME[0, :16, :16].astype("f4"), ((0, 0), (0, 14)), constant_values=np.nan))
+    assert "leaves 1 of its tiles empty" in warnings
+    geo_keys = [(34735, "H", 4, (1, 1, 0, 0), True)]
+    tiles = iter([VOLUME[0, :16, :16], None])
+    tifffile.imwrite("a.tif", tiles, shape=(16, 30), dtype="u2", tile=(16, 16), extratags=geo_keys)
+    assert_same(copy_and_warnings(capsys, "a.tif")[0], np.pad(VOLUME[0, :16, :16], ((0, 0), (0, 14))))
 
 
 # ---- intact files

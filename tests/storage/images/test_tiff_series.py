@@ -78,8 +78,12 @@ def test_each_file_of_a_random_ome_set_gives_its_own_series_unless_that_lacks_a_
             is_whole = all(p != own for p, _ in planes_by_file[lost])
             reached[is_whole, own > 0] += 1
             if is_whole:
-                assert_same(copy_of(name), stacks[own])
                 assert_same(copy_of(name, own), stacks[own])
+                if len({position for position, _ in planes_by_file[name]}) == 1:
+                    assert_same(copy_of(name), stacks[own])
+                else:
+                    with pytest.raises(cqsa.ArgumentError, match="--series N"):
+                        copy_of(name)
             else:
                 with pytest.raises(cqsa.StorageError):
                     copy_of(name)
@@ -97,7 +101,7 @@ def test_files_of_positions_give_their_own_pixels(compression, uuids, capsys):
     write_ome_set(STACKS, SPLITS["positions"], compression=compression, **uuids)
     copy, warnings = copy_and_warnings(capsys, "p2.ome.tif")
     assert_same(copy, STACKS[2])
-    assert "only number 2 of its 3 series" in warnings
+    assert warnings == ""
     assert_same(copy_of("p2.ome.tif", "all"), STACKS)
     copy, warnings = copy_and_warnings(capsys, "p*.ome.tif")
     assert_same(copy, STACKS)
@@ -137,9 +141,8 @@ def test_a_stack_that_was_saved_in_a_loop_has_a_series_for_each_slice(ome, compr
     with tifffile.TiffWriter("a.tif", ome=ome) as file:
         for plane in VOLUME:
             file.write(plane, compression=compression)
-    copy, warnings = copy_and_warnings(capsys, "a.tif")
-    assert_same(copy, VOLUME[0])
-    assert ("--series N" in warnings, "--series all" in warnings) == (True, True)
+    message = refusal(capsys, "a.tif")
+    assert ("--series N" in message, "--series all" in message) == (True, True)
     for series, expected in (("0", VOLUME[0]), ("4", VOLUME[4]), ("all", VOLUME)):
         copy, warnings = copy_and_warnings(capsys, "a.tif", "--series", series)
         assert_same(copy, expected)
@@ -169,9 +172,8 @@ def test_a_page_of_another_type_amid_a_plain_stack_is_a_series_of_its_own(capsys
     with tifffile.TiffWriter("a.tif") as file:
         for number, plane in enumerate(planes):
             file.write(plane.view("f2") if number == 3 else plane, metadata=None)
-    copy, warnings = copy_and_warnings(capsys, "a.tif")
-    assert_same(copy, np.delete(planes, 3, axis=0))
-    assert "of its 2 series" in warnings
+    assert "has 2 series" in refusal(capsys, "a.tif")
+    assert_same(copy_of("a.tif", 0), np.delete(planes, 3, axis=0))
 
 
 @pytest.mark.parametrize("ome", [False, True])
@@ -185,12 +187,12 @@ def test_levels_of_lower_resolution_get_a_warning(ome, capsys):
 
 
 @pytest.mark.parametrize("kind", ["ome", "imagej"])
-def test_pages_that_no_description_mentions_get_a_warning(kind, capsys):
+def test_pages_that_no_description_mentions_are_refused(kind, capsys):
     tifffile.imwrite("a.tif", VOLUME, **{kind: True})
     tifffile.imwrite("a.tif", STACKS[1, :2], append="force", metadata=None)
-    copy, warnings = copy_and_warnings(capsys, "a.tif")
-    assert_same(copy, VOLUME)
-    assert "leaves out 2 pages" in warnings
+    message = refusal(capsys, "a.tif")
+    assert ("has 2 pages" in message, "--series 0" in message) == (True, True)
+    assert_same(copy_of("a.tif", 0), VOLUME)
 
 
 def test_a_file_of_an_ome_set_that_tifffile_has_described_too_gets_a_warning(capsys):

@@ -6,8 +6,10 @@ import re
 from contextlib import ExitStack
 
 import anndata
+import dask.array as da
 import h5netcdf
 import h5py
+import ml_dtypes
 import netCDF4
 import numpy as np
 import pandas as pd
@@ -19,7 +21,7 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.calls import likely_mistakes
+from cqsa_arrays.calls import unapplied_types
 from cqsa_arrays.storage.libraries.sliced import read_slice
 
 RNG = np.random.default_rng(0)
@@ -117,7 +119,7 @@ def test_other_integers_and_the_bias_of_a_layer_are_still_added():
 
 @pytest.mark.parametrize("continued_by", ["resume", "the call"])
 @pytest.mark.parametrize("bias", ["keep.nc:/keep", "keep.mat:/keep.T"])
-def test_a_job_that_adds_booleans_continues_and_verifies(bias, continued_by, monkeypatch):
+def test_a_job_that_adds_booleans_is_not_continued(bias, continued_by, monkeypatch):
     write_booleans()
     write_matlab(KEEP[None], "logical")
     q = np.tile(X, (100, 1))  # enough for several tasks
@@ -130,15 +132,63 @@ def test_a_job_that_adds_booleans_continues_and_verifies(bias, continued_by, mon
         return cqsa.attention(*names, bias=bias, out="out.h5", options=options)
 
     with monkeypatch.context() as as_released:
-        as_released.setattr(likely_mistakes, "refuse_booleans_as_bias", lambda _: None)
+        as_released.setattr(unapplied_types, "refuse_added_booleans", lambda _: None)
         with pytest.raises(cqsa.JobStopped):
             call(max_time=1e-9)
     with pytest.raises(ArgumentError, match="pass it as the mask"):
         call(restart=True)
-    result = cqsa.resume("out.h5") if continued_by == "resume" else call()
-    assert_close(result, reference(q=q, bias=KEEP))
-    assert cqsa.verify("out.h5").passed
-    assert cqsa.verify(np.asarray(result), q, X, X, bias=bias).passed
+    with pytest.raises(ArgumentError, match="pass it as the mask"):
+        cqsa.resume("out.h5") if continued_by == "resume" else call()
+
+
+def test_booleans_of_xarray_are_refused_as_a_bias_behind_dask_unless_they_are_computed_with(stack):
+    write_booleans()
+    keep = da.from_array(given_as("h5py", "keep.nc", "keep", stack))
+    with pytest.raises(ArgumentError, match="pass it as the mask"):
+        cqsa.attention(X, X, X, bias=keep)
+    assert_close(cqsa.attention(X, X, X, bias=2 * keep), reference(bias=2 * KEEP))
+
+
+@pytest.mark.parametrize("out", ["copy.npy", "copy.h5"])
+def test_a_copy_of_the_booleans_of_xarray_has_booleans(out, capsys):
+    write_booleans()
+    assert "--dtype same" in run_command(capsys, "convert", "keep.nc:/keep", "-o", out).err
+    assert run_command(capsys, "convert", "keep.nc:/keep", "-o", out, "--dtype", "same").code == 0
+    assert_close(cqsa.attention(X, X, X, bias=out.replace(".h5", ".h5:/keep")), reference(mask=KEEP))
+
+
+# ---- the enums of netCDF
+
+
+def write_enum(written=60, *, is_unlimited=False):
+    with netCDF4.Dataset("enum.nc", "w") as file:
+        file.createDimension("key", None if is_unlimited else 60)
+        file.createVariable("other", "f4", "key")[:60] = 0
+        flags = file.createVariable("keep", file.createEnumType("i1", "flag", {"FALSE": 0, "TRUE": 1}), "key")
+        flags[:written] = KEEP[:written].astype("i1")
+
+
+def test_an_enum_of_booleans_is_never_added(stack):
+    write_enum()
+    for keep in ("enum.nc:/keep", cqsa.open("enum.nc:/keep")):
+        assert_close(cqsa.attention(X, X, X, bias=keep), reference(mask=KEEP))
+        assert_close(cqsa.attention(X, X, keep).ravel(), reference(KEEP[:, None]).ravel())
+    for keep in (xr.load_dataset("enum.nc").keep, given_as("netCDF4", "enum.nc", "keep", stack)):
+        with pytest.raises(ArgumentError, match="pass it as the mask"):
+            cqsa.attention(X, X, X, bias=keep)
+        assert_close(cqsa.attention(X, X, X, mask=keep), reference(mask=KEEP))
+
+
+@pytest.mark.parametrize("is_unlimited", [False, True])
+@pytest.mark.parametrize("argument", ["mask", "bias"])
+@pytest.mark.parametrize("way", ["name", "cqsa.open", "h5py", "h5netcdf"])
+def test_unwritten_flags_are_refused(way, argument, is_unlimited):
+    write_enum(40, is_unlimited=is_unlimited)
+    with ExitStack() as stack, pytest.raises(ArgumentError, match="never written"):
+        cqsa.attention(X, X, X, **{argument: given_as(way, "enum.nc", "keep", stack)})
+    with netCDF4.Dataset("enum.nc") as file:
+        advised = np.ma.filled(file["keep"][...] == 1, False)
+    assert_close(cqsa.attention(X, X, X, mask=advised), reference(mask=KEEP & (np.arange(60) < 40)))
 
 
 # ---- the booleans of PyTables
@@ -212,47 +262,65 @@ def test_bit_fields_of_other_programs_are_no_booleans():
 # ---- signs
 
 
-def write_unsigned(path, signed, **settings):
+def write_unsigned(path, signed, flag="false", **settings):
     with netCDF4.Dataset(path, "w") as file:
         file.createDimension("time", len(signed))
         file.createDimension("station", 4)
         variable = file.createVariable("v", f"u{signed.itemsize}", ("time", "station"), **settings)
         variable[:] = signed.view(variable.dtype)
-        variable._Unsigned = "false"
-
-
-def sign_warnings(caplog):
-    return [message for message in caplog.messages if "_Unsigned" in message]
+        variable._Unsigned = flag
 
 
 @pytest.mark.parametrize(("dtype", "compressed"), [("int8", False), ("int16", True)])
 @pytest.mark.parametrize("way", WAYS)
-def test_a_call_warns_of_unsigned_integers_that_xarray_reads_as_signed(way, dtype, compressed, stack, caplog):
+def test_unsigned_integers_that_xarray_reads_as_signed_are_refused(way, dtype, compressed, stack):
     signed = SIGNED.astype(dtype)
     write_unsigned("v.nc", signed, zlib=compressed)
     by_xarray = xr.load_dataset("v.nc")["v"]
-    assert_close(cqsa.attention(X, X, given_as(way, "v.nc", "v", stack)), reference(signed.view(f"u{dtype}")))
+    with pytest.raises(ArgumentError, match=r"v: .*_Unsigned.* open the file with xarray"):
+        cqsa.attention(X, X, given_as(way, "v.nc", "v", stack))
     assert_close(cqsa.attention(X, X, by_xarray), reference(signed))
-    [warning] = sign_warnings(caplog)
-    assert re.match(r"v has .* xarray", warning)
 
 
-def test_parts_patches_and_points_warn_of_their_sign_but_verify_does_not(caplog):
+def test_parts_patches_points_and_copies_refuse_that_sign(capsys):
     write_unsigned("v0.nc", SIGNED[:25])
     write_unsigned("v1.nc", SIGNED[25:])
-    np.save("x.npy", X)
-    cqsa.attention("x.npy", "x.npy", "v*.nc:/v", out="out.h5")
-    assert cqsa.verify("out.h5").passed
-    cqsa.plan(X[:, :1], cqsa.patches("v0.nc:/v", 1), np.ones((100, 2)))
-    cqsa.kernel_matrix(X[:, :4], "v0.nc:/v", score=cqsa.gaussian(1))
-    assert [warning.split()[0] for warning in sign_warnings(caplog)] == ["v", "k", "y"]
+    with pytest.raises(ArgumentError, match=r"v: .*_Unsigned"):
+        cqsa.attention(X, X, "v*.nc:/v")
+    with pytest.raises(ArgumentError, match=r"k: .*_Unsigned"):
+        cqsa.plan(X[:, :1], cqsa.patches("v0.nc:/v", 1), np.ones((100, 2)))
+    with pytest.raises(ArgumentError, match=r"y: .*_Unsigned"):
+        cqsa.kernel_matrix(X[:, :4], "v0.nc:/v", score=cqsa.gaussian(1))
+    done = run_command(capsys, "convert", "v0.nc:/v", "-o", "copy.h5")
+    assert (done.code, "_Unsigned" in done.err) == (2, True)
 
 
 @pytest.mark.parametrize("way", ["name", "h5py"])
-def test_a_sign_that_is_applied_gives_no_warning(way, stack, caplog):
+def test_a_sign_beside_a_fill_value_is_applied(way, stack):
     write_unsigned("v.nc", SIGNED, fill_value=7)
     assert_close(cqsa.attention(X, X, given_as(way, "v.nc", "v", stack)), reference(SIGNED))
-    assert sign_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("fill_value", [None, 7])
+def test_a_capital_false_changes_no_sign_as_in_xarray_and_netcdf4(fill_value):
+    write_unsigned("v.nc", SIGNED, "False", fill_value=fill_value)
+    assert_close(cqsa.attention(X, X, "v.nc:/v"), reference(SIGNED.view("u1")))
+
+
+# ---- the bits of bfloat16
+
+
+@pytest.mark.parametrize("bits", ["u2", "i2"])
+@pytest.mark.parametrize("text", ["torch.bfloat16", "BF16", str(ml_dtypes.bfloat16)])
+def test_bfloat16_is_known_by_its_name_in_any_library(text, bits):
+    values = X.astype(ml_dtypes.bfloat16)
+    with h5py.File("v.h5", "w") as file:
+        file.create_dataset("v", data=values.view(bits)).attrs["dtype"] = text
+    opened = zarr.create_array("v.zarr", data=values.view(bits), attributes={"dtype": text})
+    for name in ("v.h5:/v", "v.zarr"):
+        np.testing.assert_array_equal(cqsa.open(name)[...], values, strict=True)
+    with pytest.raises(ArgumentError, match="bits of bfloat16"):
+        cqsa.attention(X, X, opened)
 
 
 # ---- MATLAB and Octave
