@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .calls.options import DEFAULTS, Options, with_option_advice
 from .calls.request import Request
+from .calls.statistics_origin import statistics_of
 from .operations.attention.reduction import LogSumExp, SoftmaxAttention, Statistics
 from .operations.entry import Array, Call, operation
 from .planner import Plan
@@ -97,8 +99,8 @@ def attention(
         holds the arrays. For other arrays it uses the first usable GPU, or the CPU if there is no GPU or the problem is
         small.
     dtype : dtype_like, optional
-        The dtype of the result. The default is the common dtype of the inputs. It does not set the arithmetic: to
-        compute in float64, pass a float64 ``q``.
+        The dtype of the result. The default is the common dtype of the inputs. With "float64", the call also
+        computes in float64.
     out : array or path, optional
         An array to fill, or the path of a new file. The array may be a NumPy or CuPy array, a memory map, an h5py
         dataset, a netCDF4 variable or a Zarr array. A call that fills it cannot be resumed, and an error may leave it
@@ -129,8 +131,8 @@ def attention(
     Notes
     -----
     The work is divided into tasks either by CQS Divide, from Stream-CQSA (Bian and Akey, arXiv 2604.20819), or by
-    rectangular tiles. `plan` shows which method is used. Inputs of float64 are computed in float64, and narrower floats
-    in float32.
+    rectangular tiles. `plan` shows which method is used. The arithmetic is float64 if the inputs or ``dtype`` are, and
+    otherwise float32.
 
     If a query sees no key, its result is 0 and its log-sum-exp is -inf. A NaN in a key or value affects exactly the
     queries that see it. A score of +inf makes the query's result NaN.
@@ -274,9 +276,9 @@ def statistics(
     """
     request = Request(
         q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, options=options, reduction=Statistics(),
+        layout=layout, memory=memory, device=device, options=options, reduction=Statistics(), scoring_note=[],
     )  # fmt: skip
-    return Call(request, lambda outputs: BlockStatistics(**outputs))
+    return Call(request, partial(statistics_of, request))
 
 
 @operation

@@ -22,7 +22,7 @@ from ..scoring.attention import Attention
 from ..scoring.expressions.tree import nodes_of
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
-from ..scoring.masking.intervals import Pieces
+from ..scoring.masking.intervals import Full, Pieces
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
 from ..storage.converted import RepeatedHeads
@@ -34,8 +34,8 @@ from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
 from .large_integers import is_wide_integer, points_among, warn_of_rounded_points
-from .masks import is_column, resolve_mask, warn_of_missing_batch
-from .request import Pass, Request
+from .masks import is_column, refuse_missing_batch, resolve_mask
+from .request import Pass, Request, Scoring
 from .scores import checked_bias
 from .skipping import possible_first_pass
 from .whole_call import InputKey, WholeCall, WholeStep, attention_kernel
@@ -73,11 +73,12 @@ class _CachedCall(NamedTuple):
     inputs: dict[InputKey, _Input]
     # Tells whether the elements of some arrays need another plan, if the reduction has such a check.
     needs_float64: Callable[[Mapping[str, Any]], bool] | None
+    attention: Attention
 
-    def with_single_step(self, step: WholeStep) -> _CachedCall | None:
+    def with_single_step(self, step: WholeStep, attention: Attention) -> _CachedCall | None:
         """Return the call with this one step instead of its own; None if that does not fit the host's budget."""
         call = self.call.with_steps([step])
-        return None if call is None else self._replace(call=call)
+        return None if call is None else self._replace(call=call, attention=attention)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +101,7 @@ class _AttentionLoop:
         inputs = Inputs(**{key.name: described[key].source(description.arrays) for key in described})
         mask = self.fixed_mask
         if mask is None:
-            warn_of_missing_batch(request, inputs)
+            refuse_missing_batch(request, inputs)
             mask = resolve_mask(request.causal, request.mask, inputs)
         attention = Attention(mask, self.score, checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
         checked = Pass(request, inputs, inputs.q, attention, self.outputs, began=0.0, gpus=self.gpus)
@@ -109,7 +110,8 @@ class _AttentionLoop:
         kernel = attention_kernel(checked)
         if kernel is None or kernel.size_bytes > self.checked.call.room_to_grow_bytes:
             return None
-        return self.checked.with_single_step(WholeStep.of(kernel, {key.name: key for key in described}, self.outputs))
+        step = WholeStep.of(kernel, {key.name: key for key in described}, self.outputs)
+        return self.checked.with_single_step(step, attention)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +126,7 @@ class _SharedStep:
             return self.checked
         [step] = self.checked.call.steps
         kernel = cast("HostStep", step.kernel).with_reduction(request.reduction)
-        return self.checked.with_single_step(WholeStep.of(kernel, step.inputs, step.outputs))
+        return self.checked.with_single_step(WholeStep.of(kernel, step.inputs, step.outputs), self.checked.attention)
 
 
 class _Entry(NamedTuple):
@@ -156,6 +158,8 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
     if request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values()):
         inputs = {key.name: described.source(arrays) for key, described in cached.inputs.items()}
         warn_of_rounded_points(request.score, points_among(inputs))
+    if request.scoring_note is not None:
+        request.scoring_note.append(Scoring(cached.attention, "bias" in arrays, arrays["k"].size))
     in_place: dict[InputKey, Any] = {}
     sources: dict[InputKey, TokenSource] = {}
     for key, described in cached.inputs.items():
@@ -236,7 +240,7 @@ def remember(
     needs_float64 = _float64_check(first, inputs)
     if needs_float64 is not None and needs_float64(description.arrays):
         return
-    cached = _CachedCall(call, inputs, needs_float64)
+    cached = _CachedCall(call, inputs, needs_float64, first.attention)
     _store(description, description.step, cached, description.identified)
     if _table_bytes(first) > MAX_SHARED_TABLE_BYTES:
         for held in description.identified:
@@ -285,7 +289,7 @@ def _loop_of(
         return None
     [checked] = passes
     if any(is_column(array) for name, array in description.arrays.items() if name in PAIRS):
-        return None  # it causes a warning once there are as many keys as queries
+        return None  # it may be refused once there are as many keys as queries
     reduction = checked.request.reduction
     is_general_step = isinstance(cached.call.steps[0].kernel, HostStep)  # planned for these very shapes and this mask
     has_mask_object = description.loop.has_mask_object
@@ -301,7 +305,10 @@ def _loop_of(
             return None
         if has_fixed_attention and checked.request.score is None:  # this kernel takes any number of keys
             return shared_step
-    without_steps = cached._replace(call=replace(cached.call, steps=[]))
+    # The loop outlives the mask and the bias of this call, so it may not hold their tables.
+    without_steps = cached._replace(
+        call=replace(cached.call, steps=[]), attention=Attention(Full(), checked.attention.score)
+    )
     fixed_mask = None if has_mask_object else checked.attention.mask
     return _AttentionLoop(without_steps, checked.attention.score, fixed_mask, checked.outputs, checked.gpus)
 

@@ -33,7 +33,7 @@ from .request import NO_STATE, Request
 
 _DESCRIBED = frozenset({
     "reduction", "q", "k", "v", "others", "bias", "mask", "mask_arrays", "distance_bias", "out", "options", "state",
-    "batch_axes", "given_shapes",
+    "batch_axes", "given_shapes", "scoring_note",
     "files_read_earlier",  # they matter only if ``out`` is a path, and such a call is not cached
 })  # fmt: skip
 _settings_of = attrgetter(*(field.name for field in fields(Request) if field.name not in _DESCRIBED))

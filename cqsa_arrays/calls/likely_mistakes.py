@@ -1,4 +1,4 @@
-"""Warn of arguments that are valid, but probably do not do what the caller means."""
+"""Check arguments that are valid, but probably do not do what the caller means."""
 
 from __future__ import annotations
 
@@ -7,26 +7,23 @@ from collections.abc import Sequence
 from .bandwidth_order import warn_of_bandwidth_order
 from .doubtful_arrays import warn_of_doubtful_arrays
 from .large_integers import points_among, warn_of_rounded_points
-from .masks import warn_of_missing_batch
-from .query_columns import warn_of_query_columns
+from .masks import refuse_missing_batch
+from .query_columns import refuse_query_columns
 from .request import Pass, Request
-from .unapplied_types import refuse_booleans_as_bias, warn_of_lost_signs
-from .wide_output import warn_of_wide_output
+from .unapplied_types import check_stored_values
 
 
 def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
-    """Warn of the arguments of a ``call``, or raise ArgumentError where the result would surely be wrong.
+    """Raise ArgumentError for arguments of a ``call`` that would give another result than the caller means.
 
     Call it once for each call: its passes may be checked several times.
     """
     checked = passes[-1]
     request = checked.request
-    refuse_booleans_as_bias(checked)
-    warn_of_lost_signs(checked)
+    check_stored_values(checked)
     warn_of_doubtful_arrays(request.arrays)
-    warn_of_missing_batch(request, checked.inputs)
-    warn_of_query_columns(checked)
-    warn_of_wide_output(call, checked)
+    refuse_missing_batch(request, checked.inputs)
+    refuse_query_columns(call, checked)
     if call.score is not None:
         warn_of_bandwidth_order(call.score, passes[0].inputs.k)
     if request.score is not None and not request.dry_run:  # a plan reads no values

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -21,8 +20,7 @@ from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.sorted_keys import has_differences
 from ..scoring.masking.tables import SLICE_PIECES
 from ..scoring.masking.visible import resolved
-from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
-from ..storage.metadata.conventions import library_of
+from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
@@ -38,7 +36,6 @@ from .arguments import checked_flag, compute_dtype
 from .grids import check_plain_pairs
 from .request import Request
 
-logger = logging.getLogger("cqsa_arrays")
 # The search for the intervals of one head takes as long as evaluating a condition for about this many pairs.
 _PAIRS_PER_SEARCH = 1 << 20
 _FEW_SEARCHES = 64
@@ -183,13 +180,15 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
                 raise ArgumentError("mask", found, expected, remedy, sentence=sentence)
 
 
-def warn_of_missing_batch(request: Request, inputs: Inputs) -> None:
-    """Warn if a condition depends on the batch entry, and the axis that probably has the entries counts as heads."""
+def refuse_missing_batch(request: Request, inputs: Inputs) -> None:
+    """Raise ArgumentError for a condition on the batch entry, if the axis that may have the entries counts as heads."""
     mask = request.mask
     if not isinstance(mask, Condition) or request.layout is not None:
         return
     if _may_mean_batch(inputs) and _uses_batch(mask.node):
-        logger.warning("the mask depends on batch, which is always 0 here. %s", _FIRST_AXIS_IS_HEADS)
+        sentence = "it depends on batch, but the inputs have no batch axis"
+        remedy = f"{_FIRST_AXIS_IS_HEADS}."
+        raise ArgumentError("mask", "a condition on batch", "inputs with a batch axis", remedy, sentence=sentence)
 
 
 def _may_mean_batch(inputs: Inputs) -> bool:
@@ -224,14 +223,7 @@ def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = 
         with closing(as_source(np.atleast_1d(array), argument)) as source:
             _check_broadcast(source, array, argument, inputs)
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
-    source = as_source(array, argument)
-    is_in_file = isinstance(array, DiskArray) or library_of(array) in ("h5py", "zarr")
-    if is_in_file and "d" not in source.layout.name:
-        logger.warning(
-            "%s is a result with one element for each head and token, and these apply to the queries. To apply them to"
-            " the keys, pass cqsa.open(name)[...][..., None, :]", argument,
-        )  # fmt: skip
-    return source
+    return as_source(array, argument)
 
 
 def is_column(array: np.ndarray) -> bool:

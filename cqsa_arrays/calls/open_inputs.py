@@ -48,8 +48,10 @@ from .grids import (
     refuse_column_from_patches,
 )
 from .parts import pairs_as_begun, takes_call_layout
-from .request import Pending, Request, earlier_job
+from .query_columns import refuse_result_as_column
+from .request import Pending, Request, Scoring, earlier_job
 from .shapes import check_shapes
+from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.
 _SCORED = frozenset("qk")
@@ -66,11 +68,19 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
         except ArgumentError as error:
             refuse_field(request, error)  # opening v has refused its axes, but the advice also depends on k
             raise
+        if request.scoring_note is not None:
+            request.scoring_note.append(Scoring.of(attention, inputs))
     else:
         arrays = request.arrays | _matched_rows(request)
-        inputs = arguments.promoted(_open_sources(request, arrays, stack), reduction)
+        inputs = _promoted(request, _open_sources(request, arrays, stack))
         attention = Attention(Full(), DotProduct(1.0))
     return request, reduction.checked(inputs), attention
+
+
+def _promoted(request: Request, inputs: Inputs) -> Inputs:
+    if asks_for_float64(request):
+        return arguments.promoted(inputs, request.reduction, np.dtype(np.float64))
+    return arguments.promoted(inputs, request.reduction)
 
 
 def _array_and_layout(request: Request, spec: Input, given: Any) -> tuple[Any, str | Layout | None]:
@@ -211,7 +221,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     # Linear attention is the one without compiled kernels.
     max_dim = arguments.MAX_HEAD_DIM if Compiled.of(reduction).cpu_kernels else arguments.MAX_LINEAR_DIM
     check_shapes(request, unpromoted, max_dim)
-    inputs = arguments.promoted(unpromoted, reduction)
+    inputs = _promoted(request, unpromoted)
 
     # Resolve the score, which may need wider inputs.
     score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
@@ -274,7 +284,10 @@ def _open_pairs(
             # Keep the axes that the record has given it. By default, a vector would lie along the keys.
             array = MatchedArray(array, array.layout, {})
         source = masks.open_pairs(array, name, inputs, transposed=transposed)
-        return masks.usable_pairs(_opened_for(request, source, stack), array, name, inputs)
+        source = masks.usable_pairs(_opened_for(request, source, stack), array, name, inputs)
+        if not transposed:
+            refuse_result_as_column(request, array, source, name, inputs)
+        return source
 
     def open_mask_array(name: str, part: GivenArray) -> TokenSource:
         refuse_column_from_patches(part.array, "mask")

@@ -152,7 +152,8 @@ def _request_of(request: Request, reduction: Reduction, earlier: _EarlierResults
     if targets:
         out = _computed_targets(request, targets)
         dtype = dtype_of(targets, dtype)
-    state = replace(request.state, earlier_bytes=earlier.host_bytes)
+    has_implied_dtype = request.dtype is None or request.state.has_implied_dtype
+    state = replace(request.state, earlier_bytes=earlier.host_bytes, has_implied_dtype=has_implied_dtype)
     if reduction is request.reduction:
         state = replace(state, earlier_bytes=earlier.host_bytes + earlier.copy_bytes, earlier_place="gpu")
     else:

@@ -1,64 +1,102 @@
-"""Warn of a bias or a mask that is a column. It applies to the queries, but is usually meant for the keys.
+"""Refuse a bias or a mask that is a column. It applies to the queries, but is usually meant for the keys.
 
-Such a column is refused for its shape, unless there are as many queries as keys.
+Only a call with as many queries as keys is in doubt: otherwise the shape tells what is meant.
 """
 
 from __future__ import annotations
 
-import logging
 import os
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
 from ..planner import MASKS
 from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full
-from ..storage import TokenSource, is_on_gpu
+from ..storage import DiskArray, TokenSource, is_on_gpu
 from ..storage.grids.source import patches_in
+from ..storage.inputs import Inputs
+from ..storage.metadata.conventions import library_of
+from ..system.errors import ArgumentError
 from .masks import checked_mask
-from .request import Pass
+from .request import Pass, Pending, Request, is_new
 
-logger = logging.getLogger("cqsa_arrays")
-
-# The arguments that this process has warned of. A loop may pass its column on purpose.
-_warned: set[str] = set()
+# Results that change if a number is added to all scores of a query. Weights do not.
+_SCORE_RESULTS = frozenset(("lse", "m", "scores"))
 
 
-def warn_of_query_columns(checked: Pass) -> None:
-    """Warn of a column as the bias or as the whole mask, if there are as many queries as keys."""
-    inputs = checked.inputs
-    if not inputs.named.keys() >= {"q", "k"}:  # the bias of a layer is added to its features
+def refuse_query_columns(call: Request, checked: Pass) -> None:
+    """Raise ArgumentError for a column as a bias that cancels, or as the whole mask. ``checked`` is the last pass."""
+    if call.state.is_earlier_pass or not _is_square(checked.inputs):  # ``verify`` repeats such a pass as a call
+        return
+    # A bias of booleans is a mask, and is not among the inputs.
+    if call.bias is not None and ("bias" not in checked.inputs.named or _bias_cancels(call)):
+        _check_bias(checked)
+    if patches_in(checked.inputs.q) is None:  # a column is the usual way to leave out cells of a grid
+        _check_mask(checked)
+
+
+def refuse_result_as_column(request: Request, array: Any, source: TokenSource, argument: str, inputs: Inputs) -> None:
+    """Raise ArgumentError for a stored result with one element for each token, which is read as a column.
+
+    Its shape does not say whether these are queries or keys. ``array`` has been matched by its dimensions, if possible.
+    """
+    if "d" in source.layout.name or not _is_square(inputs):
+        return
+    if not (isinstance(array, DiskArray) or library_of(array) in ("h5py", "zarr")):
+        return
+    is_vector = source.layout.name == "n"  # any other vector applies to the keys
+    if argument == "bias" and source.dtype != np.bool_:
+        may_mean_queries = not _bias_cancels(request)
+    else:
+        may_mean_queries = patches_in(inputs.q) is not None
+    if (may_mean_queries and not is_vector) or not is_new(request):
         return
     tokens = inputs.lengths["key"]
-    if tokens == 1 or tokens != inputs.lengths["query"] or checked.request.resumes:
-        return
-    _check_bias(checked, tokens)
-    if patches_in(inputs.q) is None:  # a column is the usual way to leave out cells of a grid
-        _check_mask(checked, tokens)
+    code = "cqsa.open(name)[...]"
+    for_queries = f"{code}[None, :, None]" if is_vector else f"{code}[..., None]"
+    if argument == "bias":
+        for_queries = f"np.broadcast_to({for_queries}, {(*source.shape[:3], tokens)})"
+    sentence = "it is a result with one element for each token, which would apply to the queries"
+    _refuse(argument, sentence, f"{code}[..., None, :]", for_queries, is_in_file=True)
 
 
-def _check_bias(checked: Pass, tokens: int) -> None:
+def _is_square(inputs: Inputs) -> bool:
+    if not inputs.named.keys() >= {"q", "k"}:  # the bias of a layer is added to its features
+        return False
+    return inputs.lengths["query"] == inputs.lengths["key"] > 1
+
+
+def _bias_cancels(request: Request) -> bool:
+    """Whether the results stay the same if a number is added to all scores of a query.
+
+    Gradients change if the caller gives the statistics of their forward pass.
+    """
+    given = [name for name, array in request.others.items() if type(array) is not Pending]
+    return _SCORE_RESULTS.isdisjoint((*request.reduction.returns, *given))
+
+
+def _check_bias(checked: Pass) -> None:
     bias = checked.request.bias
-    if bias is None:
-        return
     shape = _column_shape(checked, bias)
-    if shape[-2:] != (tokens, 1):
-        return
-    array = _as_array_code("bias", bias)
-    leading_axes = tokens if len(shape) == 2 else f"*{array}.shape[:-1]"
-    _warn_once("bias", bias, for_queries=f"np.broadcast_to({array}, ({leading_axes}, {tokens}))")
+    if shape[-2:] == (checked.inputs.lengths["query"], 1):
+        array = _as_array_code("bias", bias)
+        tokens = shape[-2]
+        leading_axes = tokens if len(shape) == 2 else f"*{array}.shape[:-1]"  # several batch axes have been merged
+        for_queries = f"np.broadcast_to({array}, ({leading_axes}, {tokens}))"
+        _refuse_column(checked.request, "bias", bias, for_queries)
 
 
-def _check_mask(checked: Pass, tokens: int) -> None:
+def _check_mask(checked: Pass) -> None:
     mask = checked_mask(checked.request.mask)
     if not isinstance(mask, Condition) or len(mask.arrays) != 1:
         return
     [given] = mask.arrays
+    tokens = checked.inputs.lengths["query"]
     is_whole_mask = mask.node == ("array", given) and mask.intervals == Full() and not given.is_transposed
     if is_whole_mask and _column_shape(checked, given.array) == (tokens, 1):
         array = _as_array_code("mask", given.array)
-        _warn_once("mask", given.array, for_queries=f"{array}.reshape(1, {tokens}, 1)")
+        _refuse_column(checked.request, "mask", given.array, f"{array}.reshape(1, {tokens}, 1)")
 
 
 def _column_shape(checked: Pass, given: Any) -> tuple[int, ...]:
@@ -89,12 +127,23 @@ def _as_array_code(argument: str, given: Any) -> str:
     return f"np.asarray({argument})"
 
 
-def _warn_once(argument: str, given: Any, *, for_queries: str) -> None:
-    if argument in _warned:
+def _refuse_column(request: Request, argument: str, given: Any, for_queries: str) -> None:
+    """Raise ArgumentError, unless a job has begun with the column, or the name of its dimension is that of q."""
+    if _is_named_like_queries(request, given) or not is_new(request):
         return
-    _warned.add(argument)
+    sentence = "it is a column, so it would apply to the queries, and treat all keys alike"
     for_keys = f"{_as_array_code(argument, given)}[..., None, :, 0]"
-    advice = f"For one element per key, pass {for_keys}. If you mean the queries, pass {for_queries}"
-    if isinstance(given, (str, os.PathLike)):
-        advice += ". For a command, save that with np.save"
-    logger.warning("the %s is a column, so it applies to the queries, and treats all keys alike. %s", argument, advice)
+    _refuse(argument, sentence, for_keys, for_queries, is_in_file=isinstance(given, (str, os.PathLike)))
+
+
+def _is_named_like_queries(request: Request, given: Any) -> bool:
+    if not all(library_of(array) == "xarray" for array in (given, request.q, request.k)):
+        return False
+    return any(name in request.q.dims and name not in request.k.dims for name in given.dims)
+
+
+def _refuse(argument: str, sentence: str, for_keys: str, for_queries: str, *, is_in_file: bool) -> NoReturn:
+    remedy = f"For one element per key, pass {for_keys}. If you mean the queries, pass {for_queries}."
+    if is_in_file:
+        remedy += " For a command, save that with np.save."
+    raise ArgumentError(argument, "one element for each query", "one for each key", remedy, sentence=sentence)

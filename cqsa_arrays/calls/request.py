@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -60,6 +61,7 @@ class CallState:
 
     device_reason: str = ""  # why "auto" has become "cpu"
     has_checked_units: bool = False
+    has_implied_dtype: bool = False  # the caller has not named the request's dtype, so it does not set the arithmetic
     reorders_unindexed: bool = True  # whether coordinates of xarray without a pandas index may reorder an input
     computes_differences: bool = False  # windows over sorted positions stay conditions, to fit a small budget
     expected_runs: int = 1  # how often the plan will run with new values; these runs share the cost of one first pass
@@ -77,6 +79,18 @@ class CallState:
 
 
 NO_STATE = CallState()
+
+
+class Scoring(NamedTuple):
+    """How a call scores its pairs. ``key_elements`` is the size of k."""
+
+    attention: Attention
+    has_bias_array: bool
+    key_elements: int
+
+    @classmethod
+    def of(cls, attention: Attention, inputs: Inputs) -> Scoring:
+        return cls(attention, "bias" in inputs.named, math.prod(inputs.k.shape))
 
 
 # A request is never changed. It is not frozen, because making a frozen one would take a tenth of a small call.
@@ -115,6 +129,7 @@ class Request:
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
     held_values_hash: str = ""  # of the plain values that the caller's function holds, if ``out`` is a path
     files_read_earlier: tuple[str, ...] = ()  # read to make this request; like inputs, ``out`` may not replace them
+    scoring_note: list[Scoring] | None = None  # the call appends to it, for a caller that keeps that with the result
     state: CallState = NO_STATE
 
     def __post_init__(self) -> None:

@@ -1,42 +1,34 @@
-"""Warn of ``dtype="float64"`` in a call that computes in float32. In NumPy, that argument sets the arithmetic."""
+"""Decide whether the argument ``dtype`` sets the arithmetic. As in NumPy, an array ``out`` alone does not."""
 
 from __future__ import annotations
 
-import logging
-
 import numpy as np
 
-from .arguments import compute_dtype, resolve_dtype
-from .request import Pass, Request, is_new
-
-logger = logging.getLogger("cqsa_arrays")
-
-FLOAT64_ADVICE = (
-    'pass a float64 q. Use q.astype("float64") for an array, cqsa convert --dtype float64 for a file, or the dtype of'
-    " cqsa.patches for a grid"
-)
-
-# Whether this process has warned. A loop may ask for the wider result on purpose.
-_has_warned = False
+from ..system.errors import ArgumentError
+from .arguments import resolve_dtype
+from .request import Request, unfinished_call
 
 
-def warn_of_wide_output(call: Request, checked: Pass) -> None:
-    """Warn if a ``call`` on q and k asks for a float64 result, but its last pass, ``checked``, computes in float32.
+def asks_for_float64(request: Request) -> bool:
+    """Whether a ``checked_request`` computes in float64 whatever its inputs are, because its caller names that dtype.
 
-    The request of a pass does not tell what the caller has asked for, because it also takes a dtype from ``out``.
+    A job keeps the arithmetic with which it began. Before 0.11.0, the dtype only widened the result.
     """
-    global _has_warned
-    if _has_warned or call.dtype is None or call.state.is_earlier_pass:  # ``verify`` repeats such a pass as a call
-        return
-    if not checked.inputs.named.keys() >= {"q", "k"}:
-        return
-    dtype = checked.inputs.q.dtype
-    if compute_dtype(dtype) == "float64" or resolve_dtype(call.dtype, dtype) != np.float64:
-        return
-    if not is_new(checked.request):
-        return
-    _has_warned = True
-    logger.warning(
-        "the dtype float64 only widens the result: these inputs are computed in float32. To compute in float64, %s",
-        FLOAT64_ADVICE,
-    )
+    if request.state.has_implied_dtype or not is_float64(request.dtype):
+        return False
+    record = unfinished_call(request)
+    if record is None:
+        return True
+    # The record has the shape and the dtype of each input that kernels read.
+    recorded = [record.problem.get(spec.name) for spec in request.reduction.inputs if spec.promoted]
+    return all("float64" in entry for entry in recorded if isinstance(entry, list))
+
+
+def is_float64(dtype: object) -> bool:
+    """Whether the argument ``dtype`` names float64."""
+    if dtype is None:
+        return False
+    try:
+        return resolve_dtype(dtype, np.dtype(np.float64)) == np.float64
+    except ArgumentError:  # ``map_rows`` takes integer types, and the check of the outputs refuses all others
+        return False

@@ -70,8 +70,24 @@ def array_namespace(array: Array, argument: str = "array") -> ModuleType:
     )
 
 
+class _WithOrigin:
+    """Room for a note on the call that has computed the statistics. It is no field, so copies and pickles lack it."""
+
+    __slots__ = ("_origin",)
+
+
+def set_origin(statistics: BlockStatistics, origin: object) -> None:
+    """Keep ``origin`` with new ``statistics``."""
+    object.__setattr__(statistics, "_origin", origin)
+
+
+def origin_of(statistics: BlockStatistics) -> object:
+    """Return what ``set_origin`` has kept, or None."""
+    return getattr(statistics, "_origin", None)
+
+
 @dataclass(frozen=True, slots=True, eq=False)
-class BlockStatistics:
+class BlockStatistics(_WithOrigin):
     """The partial result of attention over a subset of the keys, returned by `statistics`.
 
     Parameters
@@ -140,7 +156,7 @@ class BlockStatistics:
     def saw_no_key(self) -> Array:
         """Boolean (..., rows): rows with no key of weight above 0. A row whose ``l`` is NaN did see one."""
         with scope_of(self.m):
-            return (self.m == -np.inf) & (self.l == 0)
+            return (self.m == -np.inf) & (self.l >= 0)  # l is 1 in a state that is built from /out and /lse
 
     def merge(self, other: BlockStatistics) -> BlockStatistics:
         """Return ``merge(self, other)``."""
@@ -229,6 +245,10 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     >>> np.allclose(cqsa.merge(first, second).output(), cqsa.attention(q, k, v))
     True
     """
+    for argument, state in (("a", a), ("b", b)):
+        if not isinstance(state, BlockStatistics):
+            remedy = "For an output file, pass cqsa.BlockStatistics(out, lse, np.ones_like(lse)) of its two arrays."
+            raise ArgumentError(argument, type_phrase(state), "the result of statistics", remedy)
     xp = array_namespace(a.acc)
     if (a.acc.shape, a.acc.dtype, xp) != (b.acc.shape, b.acc.dtype, array_namespace(b.acc)):
         raise ArgumentError(

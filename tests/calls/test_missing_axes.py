@@ -15,7 +15,7 @@ def padding():
     return cqsa.visible(lambda key, batch: key < 20 - 5 * batch)
 
 
-def test_a_condition_on_the_batch_of_three_axes_warns_once(caplog, tmp_path):
+def test_a_condition_on_the_batch_of_three_axes_is_refused(tmp_path):
     durable = {"out": tmp_path / "out.h5", "options": cqsa.Options(durable=True)}
     cqsa.attention(X, X, X, mask=cqsa.visible(lambda key: key < 9))  # so that the next call comes from the cache
     calls = (
@@ -26,14 +26,15 @@ def test_a_condition_on_the_batch_of_three_axes_warns_once(caplog, tmp_path):
         lambda: cqsa.plan(X, X, X, mask=padding()),
     )
     for call in calls:
-        caplog.clear()
-        call()
-        [message] = caplog.messages
-        assert "counts as heads" in message
-        assert "q[:, None]" in message
+        with pytest.raises(cqsa.ArgumentError, match=r"depends on batch.*counts as heads.*q\[:, None\]"):
+            call()
+    assert not list(tmp_path.iterdir())
+    result = cqsa.attention(X[:, None], X[:, None], X[:, None], mask=padding())
+    for x, count, rows in zip(X, COUNTS, result[:, 0], strict=True):
+        np.testing.assert_allclose(rows, broadcast_attention(x, x[:count], x[:count]))
 
 
-def test_no_warning_where_the_axes_are_meant(caplog):
+def test_no_refusal_where_the_axes_are_meant(caplog):
     cqsa.attention(X[:, None], X[:, None], X[:, None], mask=padding())
     cqsa.attention(X[:1], X[:1], X[:1], mask=padding())
     cqsa.attention(X, X, X, mask=padding(), layout="hnd")

@@ -1,6 +1,7 @@
-"""A column as the bias or the mask gives one warning, with advice that works."""
+"""A column as the bias or the mask is refused, with advice that works."""
 
 import re
+from functools import partial
 
 import dask.array
 import numpy as np
@@ -11,7 +12,7 @@ from support.cases.dense import assert_close
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, query_columns
+from cqsa_arrays.calls import call_cache, likely_mistakes
 from cqsa_arrays.scoring.masking.condition import as_mask
 
 N = 12
@@ -24,8 +25,13 @@ ADVICE = re.compile(r"per key, pass (.*?)\. If you mean the queries, pass (.*\))
 @pytest.fixture(autouse=True)
 def new_process(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(query_columns, "_warned", set())
     monkeypatch.setattr(call_cache, "_CALLS", {})
+
+
+def refusal(call, *arguments, **keywords):
+    with pytest.raises(cqsa.ArgumentError, match="it is a column") as caught:
+        call(*arguments, **keywords)
+    return str(caught.value)
 
 
 def saved(array):
@@ -47,41 +53,49 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("argument", COLUMNS)
-def test_both_spellings_of_the_warning_work_and_are_quiet(argument, kind, caplog):
+def test_both_spellings_of_the_advice_work(argument, kind, caplog):
     column = COLUMNS[argument]
     given = KINDS[kind](column)
-    result = cqsa.attention(X, X, X, **{argument: given})
-    [warning] = caplog.messages
-    assert warning.startswith(f"the {argument} is a column")
+    message = refusal(cqsa.attention, X, X, X, **{argument: given})
+    assert message.startswith(argument)
 
-    query_columns._warned.clear()
     names = {"np": np, "cqsa": cqsa, argument: given}
-    for_keys, for_queries = (eval(code, names) for code in ADVICE.search(warning).groups())
-    assert_close(cqsa.attention(X, X, X, **{argument: for_keys}), cqsa.attention(X, X, X, **{argument: column[:, 0]}))
-    assert_close(cqsa.attention(X, X, X, **{argument: for_queries}), result)
-    assert caplog.messages == [warning]
+    for_keys, for_queries = (eval(code, names) for code in ADVICE.search(message).groups())
+    weights = np.exp(X @ X.T / 2) * (WEIGHTS if argument == "bias" else column).T
+    assert_close(cqsa.attention(X, X, X, **{argument: for_keys}), weights @ X / weights.sum(1, keepdims=True))
+    shown_queries = column if argument == "mask" else 1
+    assert_close(cqsa.attention(X, X, X, **{argument: for_queries}), cqsa.attention(X, X, X) * shown_queries)
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("leading_axes", [(1,), (2,), (3, 2), (1, 1, 2), (2, 3, 2)], ids=str)
-def test_a_bias_may_have_heads_and_batch_axes(leading_axes, caplog):
+def test_a_bias_may_have_heads_and_batch_axes(leading_axes):
     x = np.tile(X, (2, 3, 2, 1, 1)) if len(leading_axes) == 3 else np.tile(X, (3, 2, 1, 1))
     bias = np.tile(COLUMNS["bias"], (*leading_axes, 1, 1))
-    result = cqsa.log_sum_exp(x, x, bias=bias)
-    [warning] = caplog.messages
-    for_queries = eval(ADVICE.search(warning)[2], {"np": np, "bias": bias})
-    assert_close(cqsa.log_sum_exp(x, x, bias=for_queries), result)
+    message = refusal(cqsa.attention, x, x, x, bias=bias)
+    for_queries = eval(ADVICE.search(message)[2], {"np": np, "bias": bias})
+    assert_close(cqsa.attention(x, x, x, bias=for_queries), cqsa.attention(x, x, x))
 
 
-def test_a_process_warns_once_of_a_bias_and_once_of_a_mask(caplog):
-    for tokens in (N, N, 5):
-        x = X[:tokens]
-        cqsa.attention(x, x, x, bias=COLUMNS["bias"][:tokens], mask=COLUMNS["mask"][:tokens])
-    assert [message.split()[1] for message in caplog.messages] == ["bias", "mask"]
+def test_a_bias_is_added_where_it_does_not_cancel(caplog):
+    bias = COLUMNS["bias"]
+    lse = cqsa.log_sum_exp(X, X) + bias[:, 0]
+    assert_close(cqsa.log_sum_exp(X, X, bias=bias), lse)
+    assert_close(cqsa.top_k(X, X, 2, bias=bias)[0], cqsa.top_k(X, X, 2)[0] + bias)
+    forward = cqsa.statistics(X, X, X, bias=bias)
+    assert_close(forward.lse(), lse)
+    gradients = cqsa.attention_backward(X, X, X, X, bias=bias, forward=forward)
+    assert_close(np.array(gradients), np.array(cqsa.attention_backward(X, X, X, X)))
+    assert cqsa.verify(gradients, cqsa.attention_backward, X, X, X, X, bias=bias, forward=forward).passed
+    assert not caplog.messages
 
 
-WARNING_CALLS = {
+REFUSED_CALLS = {
     "plan": lambda: cqsa.plan(X, X, X, bias=COLUMNS["bias"]),
-    "top_k": lambda: cqsa.top_k(X, X, 2, bias=COLUMNS["bias"]),
+    "top_k": lambda: cqsa.top_k(X, X, 2, mask=COLUMNS["mask"]),
+    "log_sum_exp": lambda: cqsa.log_sum_exp(X, X, bias=COLUMNS["mask"]),
+    "a bias of column_sums": lambda: cqsa.column_sums(X, X, bias=COLUMNS["bias"]),
+    "a bias of gradients": lambda: cqsa.attention_backward(X, X, X, X, bias=COLUMNS["bias"]),
     "column_sums": lambda: cqsa.column_sums(X, X, mask=COLUMNS["mask"]),
     "gradients": lambda: cqsa.attention_backward(X, X, X, X, mask=COLUMNS["mask"]),
     "booleans as the bias": lambda: cqsa.attention(X, X, X, bias=COLUMNS["mask"]),
@@ -90,20 +104,16 @@ WARNING_CALLS = {
 }
 
 
-@pytest.mark.parametrize("call", WARNING_CALLS)
-def test_other_calls_warn_too(call, caplog):
-    WARNING_CALLS[call]()
-    [warning] = caplog.messages
-    assert "is a column" in warning
+@pytest.mark.parametrize("call", REFUSED_CALLS)
+def test_other_calls_are_refused_too(call):
+    refusal(REFUSED_CALLS[call])
 
 
 @pytest.mark.parametrize("argument", COLUMNS)
-def test_the_cached_plan_of_a_similar_call_does_not_hide_the_warning(argument, caplog):
+def test_the_cached_plan_of_a_similar_call_does_not_hide_the_refusal(argument):
     column = {argument: COLUMNS[argument]}
     cqsa.attention(X, X[:-1], X[:-1], **column)
-    assert not caplog.messages
-    cqsa.attention(X, X, X, **column)
-    assert len(caplog.messages) == 1
+    refusal(cqsa.attention, X, X, X, **column)
 
 
 GRID = cqsa.patches(X[:, 0].reshape(3, 4), 1)
@@ -123,6 +133,11 @@ QUIET_CALLS = {
         xr.DataArray(X, dims=("key", "d")),
         bias=xr.DataArray(WEIGHTS, dims=("key", "one")),
     ),
+    "named queries": lambda: cqsa.log_sum_exp(
+        xr.DataArray(X, dims=("query", "d")),
+        xr.DataArray(X, dims=("key", "d")),
+        mask=xr.DataArray(COLUMNS["mask"], dims=("query", "one")),
+    ),
     "a layer": lambda: cqsa.linear(X, X, WEIGHTS[:, 0]),
 }
 
@@ -136,18 +151,20 @@ def test_calls_that_mean_what_they_say_are_quiet(call, caplog):
 @pytest.mark.parametrize(
     ("argument", "others", "count"), [("bias", [], 1), ("mask", [], 1), ("mask", ["--window", "2,2"], 0)]
 )
-def test_a_command_warns_unless_it_combines_masks(argument, others, count, capsys):
+def test_a_command_refuses_unless_it_combines_masks(argument, others, count, capsys):
     np.savez("qkv.npz", q=X, k=X, v=X)
     words = f"--{argument}", saved(COLUMNS[argument]), *others
     outcome = run_without_trial(capsys, "attend", "qkv.npz", "-o", "out.h5", "--quiet", *words)
-    assert (outcome.code, outcome.err.count("is a column")) == (0, count)
+    assert (outcome.code, outcome.err.count("is a column")) == (2 * count, count)
 
 
-def test_a_resumed_job_is_quiet_because_its_arguments_cannot_change(caplog):
+@pytest.mark.parametrize("repeats_call", [False, True])
+def test_a_job_that_has_begun_with_a_column_goes_on(repeats_call, monkeypatch):
     np.save("x.npy", X)
-    options = cqsa.Options(durable=True, max_time=0, lanes=2)
-    with pytest.raises(cqsa.JobStopped):
-        cqsa.attention("x.npy", "x.npy", "x.npy", bias=saved(COLUMNS["bias"]), out="out.h5", options=options)
-    query_columns._warned.clear()
-    cqsa.resume("out.h5")
-    assert caplog.text.count("is a column") == 1
+    call = partial(cqsa.attention, "x.npy", "x.npy", "x.npy", mask=saved(COLUMNS["mask"]), out="out.h5")
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(likely_mistakes, "refuse_query_columns", lambda *arguments: None)
+        with pytest.raises(cqsa.JobStopped):
+            call(options=cqsa.Options(durable=True, max_time=0, lanes=2))
+    result = call(options=cqsa.Options(durable=True)) if repeats_call else cqsa.resume("out.h5")
+    assert_close(result[...], cqsa.attention(X, X, X) * COLUMNS["mask"])

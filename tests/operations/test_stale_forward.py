@@ -1,6 +1,7 @@
-"""A file of the forward pass is not used in silence after an edit that the sampled hashes miss."""
+"""A file of the forward pass is not used after an edit that the sampled hashes miss."""
 
 import os
+from functools import partial
 
 import numpy as np
 import pytest
@@ -43,36 +44,79 @@ def count_full_hashes(monkeypatch):
     return hashed
 
 
-@pytest.mark.parametrize("store", FILES)
-def test_an_edited_file_is_refused_until_the_edit_is_undone(store, caplog):
+def assert_is_computed_again(x, caplog, file="forward.h5", **options):
+    caplog.clear()
+    np.testing.assert_array_equal(backward(x, file, **options), backward(x, None))
+    [warning] = caplog.messages
+    assert f"may have changed since {file} was written, so the forward pass runs again" in warning
+    caplog.clear()
+
+
+@pytest.mark.parametrize("store", [*FILES, in_memory])
+def test_the_pass_runs_again_until_an_edit_is_undone(store, caplog):
     x = store(values())
     forward(x.argument)
     x.edit(TOKEN, 3)
-    with pytest.raises(cqsa.ArgumentError, match="was computed with another q, k and v than this call"):
-        backward(x.argument)
+    assert_is_computed_again(x.argument, caplog)
     x.edit(TOKEN, values()[TOKEN])
     np.testing.assert_allclose(backward(x.argument), backward(values(), None), atol=1e-5)
     assert not caplog.messages
 
 
-def test_the_file_of_a_memory_map_counts_as_an_input_file():
+@pytest.mark.parametrize("store", [*FILES, in_memory, in_memory_map])
+def test_the_pass_runs_again_after_an_edit_if_the_file_has_no_full_hash(store, caplog):
+    x = store(values())
+    forward(x.argument, cqsa.Options())
+    x.edit(TOKEN, 3)
+    assert_is_computed_again(x.argument, caplog)
+
+
+def test_a_rewritten_input_makes_the_file_stale_but_another_one_is_refused(caplog):
+    x = in_npy(values())
+    forward(x.argument, cqsa.Options())
+    np.save("other.npy", 2 * values())
+    with pytest.raises(cqsa.ArgumentError, match="was computed with another q, k and v than this call"):
+        backward("other.npy")
+    np.save("x.npy", 2 * values())
+    assert_is_computed_again(x.argument, caplog)
+
+
+def test_an_array_in_memory_is_trusted_if_a_hash_covers_it(caplog):
+    for x, options in ((values()[:100], cqsa.Options()), (values(), cqsa.Options(check_inputs="full", overwrite=True))):
+        forward(x, options)
+        np.testing.assert_allclose(backward(x, grad=x), backward(x, None, x), atol=1e-5)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("began_with_file", [False, True])
+def test_a_job_goes_on_as_it_began(began_with_file):
+    x = in_npy(values())
+    forward(x.argument, cqsa.Options())
+    call = partial(cqsa.attention_backward, *[x.argument] * 4, mask=MASK, forward="forward.h5", out="out.h5")
+    for is_first in (True, False):
+        make_newer("forward.h5") if is_first == began_with_file else os.utime("forward.h5", (1e9, 1e9))
+        if is_first:
+            with pytest.raises(cqsa.JobStopped):
+                call(options=cqsa.Options(durable=True, max_time=0, lanes=2))
+    np.testing.assert_allclose(call(options=DURABLE), backward(values(), None), atol=1e-5)
+
+
+def test_the_file_of_a_memory_map_counts_as_an_input_file(caplog):
     x = in_memory_map(values())
     forward(x.argument)
     x.edit(TOKEN, 3)
     make_newer("x.npy")
-    with pytest.raises(cqsa.ArgumentError, match="another q"):
-        backward(x.argument)
+    assert_is_computed_again(x.argument, caplog)
 
 
 @pytest.mark.parametrize("out", ["forward.h5", "forward.zarr"])
-def test_a_replacement_with_an_old_modification_time_is_refused(out):
+def test_a_replacement_with_an_old_modification_time_is_noticed(out, caplog):
     x = in_npy(values())
     forward(x.argument, out=out)
     x.store(TOKEN, 3)
     os.utime("x.npy", (1e9, 1e9))
     os.utime("forward.zarr/zarr.json" if os.path.isdir(out) else out, (1.1e9, 1.1e9))
-    with pytest.raises(cqsa.ArgumentError, match="another q"):
-        backward(x.argument, out)
+    assert_is_computed_again(x.argument, caplog, out)
 
 
 def test_only_newer_files_are_hashed_and_each_only_once(monkeypatch, caplog):
@@ -81,7 +125,6 @@ def test_only_newer_files_are_hashed_and_each_only_once(monkeypatch, caplog):
     hashed = count_full_hashes(monkeypatch)
     make_newer("forward.h5")
     backward(x.argument)
-    backward(in_memory(values()).argument)
     assert not hashed
     os.utime("forward.h5", (1e9, 1e9))
     backward(x.argument)
@@ -110,10 +153,10 @@ def test_an_edit_does_not_matter_if_the_forward_pass_runs_again(caplog):
 @pytest.mark.parametrize(
     ("written", "asked", "warnings"), [("sampled", "full", 1), ("sampled", "sampled", 0), ("full", "full", 0)]
 )
-def test_a_full_check_warns_if_the_file_has_only_samples(written, asked, warnings, caplog):
+def test_a_full_check_runs_the_pass_again_if_the_file_has_only_samples(written, asked, warnings, caplog):
     x = in_npy(values())
     forward(x.argument, cqsa.Options(check_inputs=written))
-    make_newer("x.npy")
+    make_newer("forward.h5")
     backward(x.argument, check_inputs=asked)
     assert len(caplog.messages) == warnings
-    assert caplog.text.count("forward.h5 records only sampled hashes of q, k and v") == warnings
+    assert caplog.text.count("q, k and v may have changed since forward.h5") == warnings

@@ -148,9 +148,9 @@ def test_attention_refuses_invalid_masks_and_biases():
         cqsa.attention(Q, K, V, mask=KEY)
     with pytest.raises(cqsa.ArgumentError, match="mask: found 3; expected a mask"):
         cqsa.causal() & 3
-    with pytest.warns(UserWarning, match=r"use & and \|"):
-        mask = cqsa.causal() and cqsa.window(1, 1)
-    assert mask == cqsa.window(1, 1)
+    with pytest.raises(cqsa.ArgumentError, match="Combine masks with &"):
+        cqsa.attention(Q, K, V, mask=cqsa.causal() and cqsa.window(1, 1))
+    assert cqsa.causal() & cqsa.window(1, 1) == cqsa.window(1, 0)
 
 
 @pytest.mark.parametrize("join", [and_, or_])

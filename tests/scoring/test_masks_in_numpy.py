@@ -22,7 +22,21 @@ def test_a_mask_is_refused_as_the_condition_of_np_where(mask):
     for value in (0, np.zeros((4, 4)), da.zeros((4, 4)), *MASKS.values()):
         with pytest.raises(TypeError, match="Pass it as mask, and combine masks with &"):
             np.where(mask, value, -np.inf)
-    assert bool(mask) is True
+
+
+@pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
+def test_a_mask_is_neither_true_nor_false(mask):
+    other = cqsa.window(1, 0)
+    slips = (
+        lambda: mask and other,
+        lambda: mask or other,
+        lambda: not mask,
+        lambda: xr.where(mask, 0, -np.inf),
+        lambda: np.ma.where(mask, 0, -np.inf),
+    )
+    for slip in slips:
+        with pytest.raises(cqsa.ArgumentError, match=r"Combine masks with &, \| and ~"):
+            slip()
 
 
 def test_np_where_chooses_between_masks():

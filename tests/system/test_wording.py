@@ -13,7 +13,6 @@ from support.systems import IS_WINDOWS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.missing_values import FILL_ADVICE
-from cqsa_arrays.calls.wide_output import FLOAT64_ADVICE
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.spelling import message_for, spelling_of
 from cqsa_arrays.storage.grids.missing import CHANNELS_ADVICE
@@ -127,7 +126,7 @@ COMMAND_ALONE = (
     "Please report this with the output of cqsa doctor --check.",
 )
 # The command does not spell warnings anew, so these give both spellings.
-FOR_BOTH = (FILL_ADVICE, CHANNELS_ADVICE, SCRATCH_ADVICE, FLOAT64_ADVICE)
+FOR_BOTH = (FILL_ADVICE, CHANNELS_ADVICE, SCRATCH_ADVICE)
 
 
 def messages() -> list[tuple[str, str]]:

@@ -52,12 +52,12 @@ def attention_backward(
         promoted with the dtypes of ``q``, ``k`` and ``v``.
     forward : BlockStatistics, path or DiskArray, optional
         The forward pass for the same inputs and keywords: either the result of `statistics`, or a file that `attention`
-        wrote. If it is omitted, or is less precise than the computation, the forward pass runs first. A file is checked
-        against the inputs and keywords. For statistics, only the shape is checked.
+        wrote. Both are refused if they record other keywords, and a file also if it records other inputs. Statistics
+        that were merged or built by hand are used as they are.
 
-        An input is compared in full only if the file has a hash of all its elements (see ``check_inputs`` in
-        `Options`), and either the input is in a newer file or you pass ``check_inputs="full"``. Otherwise, as for an
-        array in memory by default, only samples are compared, which can miss a small edit.
+        The forward pass runs first if ``forward`` is omitted, or is less precise than the computation, or is a file
+        whose inputs may have been edited. A full hash rules that out also for arrays in memory (see ``check_inputs`` in
+        `Options`).
     causal, mask, scale, softcap, score, bias : optional
         As for `attention`. They are treated as constants, and have no gradient.
     layout, memory, device, dtype : optional

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,7 +18,9 @@ from ...calls.call_cache import cached_check
 from ...calls.earlier_masks import is_other_form
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
-from ...calls.request import Request
+from ...calls.request import Request, Scoring, unfinished_call
+from ...calls.statistics_origin import Origin, other_arrays, recorded_origin
+from ...calls.wide_output import is_float64
 from ...durable import KnownInput, describe_inputs, read_call, read_inputs, require_finished
 from ...durable.provenance.earlier_columns import broadcast_column
 from ...durable.provenance.inputs import differences
@@ -32,7 +34,7 @@ from ...system.errors import ArgumentError
 from ...system.json_text import compact
 from ...system.wording import joined_words
 from .reduction import KeyGradients, SavedStatistics
-from .stale_forward import edited_inputs, warn_of_samples
+from .stale_forward import doubtful_inputs, rewritten_inputs
 
 logger = logging.getLogger("cqsa_arrays")
 # The rounding of a larger log-sum-exp shows in all weights of its row.
@@ -41,7 +43,7 @@ LEAVE_OUT = "Leave it out to compute the forward pass again."
 
 
 def with_forward(request: Request, forward: Any) -> Request:
-    """Return ``request`` with the results of its forward pass, unless they lack digits. Raises ArgumentError."""
+    """Return ``request`` with the results of its forward pass, unless that must run again. Raises ArgumentError."""
     if not isinstance(forward, (BlockStatistics, DiskArray, str, os.PathLike)):
         raise ArgumentError("forward", shown(forward), "the result of statistics, or a file of attention", LEAVE_OUT)
     if isinstance(forward, BlockStatistics):
@@ -55,45 +57,102 @@ def with_forward(request: Request, forward: Any) -> Request:
         return _with_file(request, path, inputs.updated(grad_output=None), attention)
 
 
+class _Forward(NamedTuple):
+    """The dtype of the ``arithmetic`` and the ``scoring`` of the forward pass that a call needs."""
+
+    arithmetic: str
+    scoring: Scoring
+
+
 def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
+    """Statistics may cover more keys than the call has. They are computed again only if they are known not to."""
     arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
-    if _lacks_digits(arrays, cached_check(_arithmetic_of, request)):
-        return request
+    needed = cached_check(_needed_forward, request)
+    origin = recorded_origin(forward)
+    if origin is not None:
+        _refuse_other_keywords(request, origin, needed.scoring)
+    if forward.m.dtype != needed.arithmetic:
+        if origin is not None and origin.m is not None and origin.scoring.key_elements == needed.scoring.key_elements:
+            _warn_of_other_dtype(forward.m.dtype, needed.arithmetic)
+            return request
+        if is_float64(request.dtype):
+            sentence = "it holds float32, which has too few digits for gradients of the dtype float64"
+            remedy = 'Compute the statistics from q.astype("float64"), or leave dtype out.'
+            raise ArgumentError("forward", "statistics in float32", "float64", remedy, sentence=sentence)
     acc = arrays["acc"]
     if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = MatchedArray(acc, Layout("bhnd"[-acc.ndim :]), {})
     return replace(request, reduction=KeyGradients(normalized=False)).with_arrays(arrays)
 
 
+def _refuse_other_keywords(request: Request, origin: Origin, scoring: Scoring) -> None:
+    """Raise ArgumentError if the statistics of ``origin`` have another mask, score or bias than ``request``."""
+    recorded = origin.scoring
+    if recorded.key_elements != scoring.key_elements:  # for a piece of the keys, all that has positions is shifted
+        before, now = (each.attention.score.to_dict() for each in (recorded, scoring))
+        changed = [name for name in ("scale", "softcap", "score") if before.get(name) != now.get(name)]
+    else:
+        changed = other_arrays(origin, request)
+        if recorded.has_bias_array != scoring.has_bias_array:
+            changed.append("bias")
+        if recorded.attention != scoring.attention:
+            with ExitStack() as stack:
+                inputs, attention = _open_forward(request, stack)
+                changed += _changed_facts(recorded.attention, attention, inputs)
+    if changed:
+        other = f"another {joined_words(list(dict.fromkeys(changed)))}"
+        sentence = f"the statistics were computed with {other} than this call"
+        remedy = (
+            "Pass the same keywords to both calls. If this call has only some of their pairs, pass"
+            " cqsa.BlockStatistics(forward.acc, forward.m, forward.l)."
+        )
+        raise ArgumentError("forward", f"statistics of {other}", "those of this call", remedy, sentence=sentence)
+
+
 def _with_file(request: Request, path: str, inputs: Inputs, attention: Attention) -> Request:
-    is_full_check = request.options.check_inputs == "full"
     recorded, stored_attention = _recorded_call(path, request)
     inputs = _with_columns_as_recorded(inputs, recorded)
-    current = describe_inputs(inputs, path, given={}, full=is_full_check)
-    _refuse_changes(path, _changed_facts(stored_attention, attention, inputs) + _changed_inputs(recorded, current))
+    current = describe_inputs(inputs, path, given={}, full=request.options.check_inputs == "full")
+    changed = _changed_inputs(recorded, current)
+    rewritten = rewritten_inputs(path, recorded, current)
+    stale = [name for name in changed if name in rewritten]
+    others = [name for name in changed if name not in stale]
+    _refuse_changes(path, _changed_facts(stored_attention, attention, inputs) + others)
 
-    arrays = _file_arrays(path, request, inputs)
-    if _lacks_digits(arrays, compute_dtype(inputs.q.dtype)):
+    # A job goes on as it began, and watches its inputs itself.
+    job = unfinished_call(checked_request(request))
+    if job is not None and "acc" not in job.inputs:
         return request
-    if _has_large_numbers(arrays["m"]):
-        logger.warning("forward has a log-sum-exp beyond %d, which has lost digits. Its pass runs again", MAX_LSE)
+    if not stale:
+        arrays = _file_arrays(path, request, inputs)
+        if _lacks_digits(arrays, compute_dtype(inputs.q.dtype)):
+            return request
+        if job is None:  # this comes last, because it may read whole inputs
+            stale = doubtful_inputs(path, recorded, current, inputs, request)
+    if stale:
+        logger.warning(
+            "forward: %s may have changed since %s was written, so the forward pass runs again. A file that is written"
+            " with a full check of its inputs serves for as long as their values stay", joined_words(stale), path,
+        )  # fmt: skip
         return request
-
-    # An edit matters only if the file is used, and finding one reads whole inputs.
-    _refuse_changes(path, edited_inputs(path, recorded, current, inputs, request))
-    if is_full_check:
-        warn_of_samples(path, recorded)
     # A file has the output as acc and the log-sum-exp as m, so l is 1.
     return replace(request, reduction=KeyGradients(normalized=True)).with_arrays(arrays)
 
 
-def _lacks_digits(arrays: Mapping[str, Any], dtype: str) -> bool:
-    """Whether the results of a forward pass do not suit arithmetic in ``dtype``. Warns if so."""
+def _lacks_digits(arrays: Mapping[str, DiskArray], dtype: str) -> bool:
+    """Whether the arrays of a file do not suit arithmetic in ``dtype``. Warns if so."""
     acc = arrays["acc"]
-    if arrays["m"].dtype == dtype and acc.dtype.itemsize >= np.dtype(dtype).itemsize:
-        return False
-    logger.warning("forward holds %s, but the arithmetic is %s, so the forward pass runs again", acc.dtype, dtype)
-    return True
+    if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:
+        _warn_of_other_dtype(acc.dtype, dtype)
+        return True
+    if _has_large_numbers(arrays["m"]):
+        logger.warning("forward has a log-sum-exp beyond %d, which has lost digits. Its pass runs again", MAX_LSE)
+        return True
+    return False
+
+
+def _warn_of_other_dtype(held: np.dtype, arithmetic: str) -> None:
+    logger.warning("forward holds %s, but the arithmetic is %s, so the forward pass runs again", held, arithmetic)
 
 
 def _open_forward(request: Request, stack: ExitStack) -> tuple[Inputs, Attention]:
@@ -104,10 +163,10 @@ def _open_forward(request: Request, stack: ExitStack) -> tuple[Inputs, Attention
     return inputs, attention
 
 
-def _arithmetic_of(request: Request) -> str:
+def _needed_forward(request: Request) -> _Forward:
     with ExitStack() as stack:
-        inputs, _ = _open_forward(request, stack)
-    return compute_dtype(inputs.q.dtype)
+        inputs, attention = _open_forward(request, stack)
+    return _Forward(compute_dtype(inputs.q.dtype), Scoring.of(attention, inputs))
 
 
 def _recorded_call(path: str, request: Request) -> tuple[dict[str, KnownInput], Attention]:

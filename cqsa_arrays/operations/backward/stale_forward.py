@@ -1,48 +1,77 @@
-"""Notice an input that was edited after its forward pass, where the sampled hashes miss the edit."""
+"""Notice an input that may have been edited after its forward pass, also where the sampled hashes miss the edit."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
+
+import numpy as np
 
 from ...calls.request import Request
 from ...durable import InputWatch, KnownInput
 from ...durable.provenance.finished import written_time_ns
+from ...storage import Layout
 from ...storage.inputs import Inputs
+from ...storage.integrity.content import sample_blocks
 from ...system.errors import as_storage_error
-from ...system.wording import joined_words
-
-logger = logging.getLogger("cqsa_arrays")
 
 
-def edited_inputs(
+def rewritten_inputs(path: str, recorded: Mapping[str, KnownInput], current: Mapping[str, KnownInput]) -> list[str]:
+    """Return the names of the inputs that are at the place which ``path`` records, and are newer than it."""
+    written_ns = _written_ns(path)
+    names = []
+    for name in recorded.keys() & current.keys():
+        before, now = recorded[name], current[name]
+        is_in_place = now.relative is not None and (before.relative, before.dataset) == (now.relative, now.dataset)
+        if is_in_place and _is_newer(now, written_ns):
+            names.append(name)
+    return names
+
+
+def doubtful_inputs(
     path: str, recorded: Mapping[str, KnownInput], current: Mapping[str, KnownInput], inputs: Inputs, request: Request
 ) -> list[str]:
-    """Return the names of the ``inputs`` that are newer than ``path``, and have another full hash than it records."""
-    with as_storage_error(path):
-        written_ns = written_time_ns(path)
-    in_doubt = {}
+    """Return the names of the ``inputs`` that may differ from those of ``path``, although their samples agree.
+
+    An input is trusted if its file is older than ``path``, or if a hash covers all its elements.
+    """
+    written_ns = _written_ns(path)
+    to_hash = {}
+    without_hash = []
     for name, now in current.items():
-        is_compared = now.full is not None  # by the caller's full check
-        if recorded[name].full is not None and not is_compared and _is_newer(now, written_ns):
-            in_doubt[name] = now
-    watch = InputWatch(inputs, in_doubt, locking=request.locking, progress=request.options.progress)
+        is_full_check = now.full is not None
+        if is_full_check and recorded[name].full is not None:  # the caller has compared them
+            continue
+        if not (is_full_check or _is_newer(now, written_ns) or _has_no_times(now, request.argument(name))):
+            continue
+        if recorded[name].full is not None:
+            to_hash[name] = now
+        elif not _is_sampled_whole(recorded[name]):
+            without_hash.append(name)
+    if without_hash:
+        return without_hash
+    watch = InputWatch(inputs, to_hash, locking=request.locking, progress=request.options.progress)
     return watch.with_other_hashes(recorded)
 
 
+def _written_ns(path: str) -> int:
+    with as_storage_error(path):
+        return written_time_ns(path)
+
+
 def _is_newer(known: KnownInput, written_ns: int) -> bool:
-    if known.hints is None:  # an array in memory
+    if known.hints is None:
         return False
     # A file that is moved or copied into place may keep its modification time. Times are coarse, so a tie counts.
     return max(known.hints.mtime_ns, known.hints.ctime_ns) >= written_ns
 
 
-def warn_of_samples(path: str, recorded: Mapping[str, KnownInput]) -> None:
-    """Warn that a full check is not possible, if the file ``path`` lacks the full hash of an input."""
-    names = [name for name, record in recorded.items() if record.full is None]
-    if names:
-        logger.warning(
-            "forward: %s records only sampled hashes of %s, so a full check is not possible, and a small edit goes"
-            " unnoticed. Leave it out to compute the forward pass again, or write it with a full check, too",
-            path, joined_words(names),
-        )  # fmt: skip
+def _has_no_times(known: KnownInput, given: object) -> bool:
+    """Whether an edit of the input would leave no trace: it is in memory, or a map that can be written."""
+    return known.hints is None or (isinstance(given, np.memmap) and given.flags.writeable)
+
+
+def _is_sampled_whole(known: KnownInput) -> bool:
+    if known.parts or known.sample is None:
+        return False
+    batch, heads, tokens, _ = shape = Layout(known.layout).logical_shape(known.shape)
+    return sum(len(block.tokens) for block in sample_blocks(shape)) == batch * heads * tokens

@@ -7,8 +7,6 @@ so that a new one only needs a subclass.
 
 from __future__ import annotations
 
-import sys
-import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -18,7 +16,6 @@ from typing import Any, ClassVar, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from ...system.bytecode import is_dropped_by_and
 from ...system.errors import ArgumentError, BudgetError
 from ...system.untraced import untraced
 from ..ranges import Range
@@ -161,10 +158,11 @@ class Mask(ABC):
         return Mask.operators.inverted(self)
 
     def __bool__(self) -> bool:
-        caller = sys._getframe().f_back
-        if caller is not None and is_dropped_by_and(caller.f_code, caller.f_lasti):
-            warnings.warn("a mask is always true, so `and` drops it: use & and | to combine masks", stacklevel=2)
-        return True
+        sentence = "a mask is neither true nor false, so `and`, `or`, `not`, `if` and `where` cannot take it"
+        remedy = (
+            "Combine masks with &, | and ~, and pass the result as mask. To test for one, write `mask is not None`."
+        )
+        raise ArgumentError("mask", "a mask as a truth value", "a boolean", remedy, sentence=sentence)
 
     def runs(self, rows: Range) -> tuple[Range, ...]:
         """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees."""

@@ -1,0 +1,136 @@
+"""Statistics as ``forward``: those of other keywords are refused, and those of more keys are never replaced."""
+
+import pickle
+
+import numpy as np
+import pytest
+from support.cases.dense import assert_close
+
+import cqsa_arrays as cqsa
+
+N = 36
+Q, K, V, GRAD = ARRAYS = np.random.default_rng(0).standard_normal((4, N, 4))
+PAIRS = np.random.default_rng(1).standard_normal((N, N))
+SHARDS = slice(0, 20), slice(20, N)
+KEYWORDS = {
+    "none": {},
+    "causal": {"causal": True},
+    "window": {"mask": cqsa.window(3, 1)},
+    "other window": {"mask": cqsa.window(3, 2)},
+    "function": {"mask": lambda query, key: (query + key) % 3 > 0},
+    "grid": {"mask": cqsa.grid_window((6, 6), 1) & cqsa.segments(np.arange(N) // 9)},
+    "array": {"mask": PAIRS > 0},
+    "other array": {"mask": PAIRS > -1},
+    "scale": {"scale": 0.3},
+    "softcap": {"softcap": 2.0},
+    "gaussian": {"score": cqsa.gaussian(1.0)},
+    "formula": {"score": lambda product: abs(product)},
+    "alibi": {"bias": cqsa.alibi(0.5)},
+    "bias": {"bias": PAIRS},
+    "other bias": {"bias": PAIRS.T},
+}
+
+
+def assert_gradients(gradients, expected, tolerance=1e-12):
+    for gradient, exact in zip(gradients, expected, strict=True):
+        assert_close(gradient, exact, tolerance)
+
+
+@pytest.mark.parametrize("name", KEYWORDS)
+def test_statistics_serve_only_for_their_own_keywords(name):
+    keywords = KEYWORDS[name]
+    for _ in range(2):  # the second comes from the cache
+        forward = cqsa.statistics(Q, K, V, **keywords)
+        gradients = cqsa.attention_backward(*ARRAYS, forward=forward, **keywords)
+        assert_gradients(gradients, cqsa.attention_backward(*ARRAYS, **keywords))
+        for other in KEYWORDS.keys() - {name}:
+            with pytest.raises(cqsa.ArgumentError, match="the statistics were computed with another"):
+                cqsa.attention_backward(*ARRAYS, forward=forward, **KEYWORDS[other])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [({"causal": True}, {"mask": cqsa.causal()}), ({}, {"scale": 0.5}), ({"mask": PAIRS > 0}, {"bias": PAIRS > 0}),
+     ({"bias": PAIRS}, {"bias": np.asfortranarray(PAIRS)}), ({"mask": PAIRS > 0}, {"mask": 1 * (PAIRS > 0)}),
+     ({"mask": lambda key: key % 3 > 0}, {"mask": lambda key: key % 3 > 0})],
+)  # fmt: skip
+def test_other_spellings_of_the_keywords_pass(first, second):
+    gradients = cqsa.attention_backward(*ARRAYS, forward=cqsa.statistics(Q, K, V, **first), **second)
+    assert_gradients(gradients, cqsa.attention_backward(*ARRAYS, **first))
+
+
+def test_a_loop_with_growing_keys_records_each_mask():
+    for keys in range(33, N):
+        mask = cqsa.causal(keys - 2)
+        forward = cqsa.statistics(Q[:2], K[:keys], V[:keys], mask=mask)
+        cqsa.attention_backward(Q[:2], K[:keys], V[:keys], GRAD[:2], forward=forward, mask=mask)
+
+
+def test_the_advice_lets_calls_share_the_pairs():
+    forward = cqsa.statistics(Q, K, V)
+    forward = cqsa.BlockStatistics(forward.acc, forward.m, forward.l)
+    halves = [cqsa.attention_backward(*ARRAYS, forward=forward, mask=mask) for mask in (cqsa.causal(), ~cqsa.causal())]
+    assert_gradients(np.sum(halves, axis=0), cqsa.attention_backward(*ARRAYS))
+
+
+def merged(q, k, v):
+    return cqsa.merge(*(cqsa.statistics(q, k[shard], v[shard], mask=cqsa.causal(-shard.start)) for shard in SHARDS))
+
+
+def merged_in_place(q, k, v):
+    first, both = cqsa.statistics(q, k[:20], v[:20], causal=True), merged(q, k, v)
+    first.acc[...], first.m[...], first.l[...] = both.acc, both.m, both.l
+    return first
+
+
+OF_ALL_KEYS = {
+    "merged": merged,
+    "in place": merged_in_place,
+    "at once": lambda *arrays: cqsa.statistics(*arrays, causal=True),
+    "pickled": lambda *arrays: pickle.loads(pickle.dumps(cqsa.statistics(*arrays, causal=True))),
+}
+
+
+@pytest.mark.parametrize(("forward_dtype", "grad_dtype"), [("f4", "f4"), ("f4", "f8"), ("f8", "f4")])
+@pytest.mark.parametrize("name", OF_ALL_KEYS)
+def test_the_gradients_of_shards_use_the_statistics_of_all_keys(name, forward_dtype, grad_dtype, caplog):
+    q, k, v, grad = narrow = ARRAYS.astype("f4")
+    forward = OF_ALL_KEYS[name](*narrow[:3].astype(forward_dtype))
+    grad = grad.astype(grad_dtype)
+    parts = [
+        cqsa.attention_backward(q, k[shard], v[shard], grad, forward=forward, mask=cqsa.causal(-shard.start))
+        for shard in SHARDS
+    ]
+    dq, dk, dv = zip(*parts, strict=True)
+    expected = cqsa.attention_backward(*narrow.astype("f8"), causal=True)
+    assert_gradients((sum(dq), np.concatenate(dk), np.concatenate(dv)), expected, 1e-5)
+    assert not caplog.messages
+
+
+def test_a_shard_needs_the_same_scale():
+    with pytest.raises(cqsa.ArgumentError, match="another scale"):
+        cqsa.attention_backward(Q, K[:9], V[:9], GRAD, forward=cqsa.statistics(Q, K, V, scale=0.1))
+
+
+def test_float64_gradients_need_statistics_in_float64(caplog):
+    q, k, v, _ = narrow = ARRAYS.astype("f4")
+    keywords = {"causal": True, "dtype": "float64"}
+    expected = cqsa.attention_backward(*narrow.astype("f8"), causal=True)
+    with pytest.raises(cqsa.ArgumentError, match=r'Compute the statistics from q.astype\("float64"\)'):
+        cqsa.attention_backward(*narrow, forward=merged(q, k, v), **keywords)
+    for forward in (merged(q.astype("float64"), k, v), cqsa.statistics(q, k, v, causal=True)):
+        assert_gradients(cqsa.attention_backward(*narrow, forward=forward, **keywords), expected)
+    assert caplog.text.count("runs again") == 1
+
+
+def test_the_results_in_output_files_merge_in_any_order(tmp_path):
+    states = []
+    for start in (24, 12, 0):  # the first queries see no key of the first two
+        shard = slice(start, start + 12)
+        path = tmp_path / f"{start}.h5"
+        out = cqsa.attention(Q, K[shard], V[shard], mask=cqsa.causal(-start), out=path)[...]
+        lse = cqsa.open(f"{path}:/lse")[...]
+        states.append(cqsa.BlockStatistics(out, lse, np.ones_like(lse)))
+    assert_close(states[0].merge(states[1]).merge(states[2]).output(), cqsa.attention(Q, K, V, causal=True))
+    with pytest.raises(cqsa.ArgumentError, match=r"^b: .* cqsa.BlockStatistics\(out, lse, np.ones_like\(lse\)\)"):
+        cqsa.merge(states[0], str(path))
