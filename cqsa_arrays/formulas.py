@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -16,12 +15,14 @@ from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
 from .storage import as_floats, read_whole
+from .storage.opening.meanings import meaning_of
 from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
-logger = logging.getLogger("cqsa_arrays")
 _LARGEST = 2.0**64
+# Rounding may move an integer by this share of the usual gap between the integers of its table.
+_MAX_GAP_SHARE = 1e-3
 
 
 @untraced
@@ -35,8 +36,7 @@ def table(values: Any) -> Table:
     ----------
     values : array_like, shape (n,)
         Numbers or booleans, such as one for each head, query or key. The distinct tables of one score function may
-        contain at most 65,536 numbers in total. They are kept in float64, which rounds integers beyond 2^53. A warning
-        is logged if different integers become equal.
+        contain at most 65,536 numbers in total. They are kept in float64, which rounds integers beyond 2^53.
 
     Returns
     -------
@@ -46,7 +46,9 @@ def table(values: Any) -> Table:
     Raises
     ------
     ArgumentError
-        If ``values`` is not a one-dimensional array of finite numbers.
+        If ``values`` is not a one-dimensional array of finite numbers, or if rounding would blur the differences of its
+        integers. A function is refused if it compares tables of times in different units, or codes of different
+        categories.
 
     Examples
     --------
@@ -65,16 +67,24 @@ def table(values: Any) -> Table:
         raise ArgumentError("values", f"an array of shape {numbers.shape}", "a vector of numbers", remedy)
     result = Table(numbers)
     result.units = tuple(map(str, units_of(values, "values")))
-    _warn_of_merged_integers(given, result)
+    if type(values) is not np.ndarray:
+        result.meaning = meaning_of(values, "values")
+    _check_rounding(given, result)
     return result
 
 
-def _warn_of_merged_integers(given: np.ndarray, rounded: Table) -> None:
-    """Warn if different integers are equal in their table. A score would take different ids for the same."""
+def _check_rounding(given: np.ndarray, rounded: Table) -> None:
+    """Raise ArgumentError if the table merges integers, such as ids, or blurs their differences, such as durations."""
     if given.dtype.kind not in "iu" or max(map(abs, rounded.extremes)) < INTEGER_LIMIT:
         return
-    if len(np.unique(rounded.numbers)) < len(np.unique(given)):
-        logger.warning("a table rounds integers beyond 2^53, so different ones have become equal. %s", LARGE_INTEGERS)
+    integers = np.unique(given).astype(object)  # Python's integers neither round nor overflow
+    if len(integers) == 1:
+        return
+    errors = [int(float(integer)) - integer for integer in integers]
+    is_merged = len(np.unique(rounded.numbers)) < len(integers)
+    if is_merged or max(errors) - min(errors) > _MAX_GAP_SHARE * np.median(np.diff(integers)):
+        sentence = "a table rounds integers beyond 2^53, which would change the differences between these"
+        raise ArgumentError("values", "integers beyond 2^53", "smaller ones", LARGE_INTEGERS, sentence=sentence)
 
 
 @untraced

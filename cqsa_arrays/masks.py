@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .calls.doubtful_arrays import warn_of_other_origins, warn_of_shuffled_rows
+from .calls.doubtful_arrays import warn_of_shuffled_rows
+from .calls.segment_meanings import DescribedIds, comparable_keys
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
 from .scoring.masking.base import ANY, FAR, Mask, building_mask
@@ -187,8 +188,8 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     return _per_batch_entry(call, len(key_counts), limits, (Range(most_queries, ANY.stop), Range(most_keys, ANY.stop)))
 
 
-def _snapshot_of_ids(ids: Any, argument: str) -> RunsOfIds | None:
-    return None if ids is None else _ids(ids, argument)
+def _snapshot_of_ids(ids: Any, argument: str) -> DescribedIds | None:
+    return None if ids is None else DescribedIds.of(ids, _ids(ids, argument), argument)
 
 
 @untraced
@@ -205,7 +206,8 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     query_ids : array_like of int, shape (Nq,) or (batch, Nq)
         The segment of each query, such as the number of the document that contains it. The ids may be in any order.
     key_ids : array_like of int, shape (Nk,) or (batch, Nk), optional
-        The segment of each key. The default is ``query_ids``.
+        The segment of each key. The default is ``query_ids``. Times in two files count from one origin, and the codes
+        of two categorical columns of AnnData are compared by their categories.
 
     Returns
     -------
@@ -218,7 +220,8 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     Raises
     ------
     ArgumentError
-        If the ids are not integers. An operation that uses the mask raises it unless there is one id for each token.
+        If the ids are not integers, or are times in units that cannot be matched. An operation that uses the mask
+        raises it unless there is one id for each token.
 
     Examples
     --------
@@ -233,7 +236,9 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     queries = _ids(query_ids, "query_ids")
     keys = queries if key_ids is None else _ids(key_ids, "key_ids")
     _check_entries(queries, keys)
-    warn_of_other_origins(query_ids, key_ids)
+    if key_ids is not None and key_ids is not query_ids:
+        described_queries = DescribedIds.of(query_ids, queries, "query_ids")
+        keys = comparable_keys(described_queries, DescribedIds.of(key_ids, keys, "key_ids"))
     intervals, is_exact = segments_of_entries(queries, keys)
     if is_exact:
         if not has_one_layer(intervals):  # beside a window in a grid, kernels compare the ids instead
@@ -436,7 +441,9 @@ def _is_array(value: object) -> bool:
 
 def _ids(ids: Any, argument: str) -> RunsOfIds:
     """Return the runs of ids (batch, tokens). The ids are read in blocks, because they may not fit in memory."""
-    if isinstance(ids, RunsOfIds):  # from the recipe of a mask
+    if isinstance(ids, DescribedIds):  # from the recipe of a mask
+        return ids.runs
+    if isinstance(ids, RunsOfIds):  # from a recipe that a release before 0.11 has pickled
         return ids
     warn_of_shuffled_rows({argument: ids})
     remedy = segment_advice(argument)

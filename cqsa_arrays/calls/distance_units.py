@@ -10,11 +10,13 @@ from ..scoring.expressions.formula import SQUARE
 from ..scoring.expressions.tracing import collected_constants, trace
 from ..scoring.expressions.tree import nodes_of, variables_of
 from ..scoring.scores.score import Distance
+from ..storage import DiskArray
 from ..storage.grids.patches import cells_of
-from ..storage.metadata.quantities import check_units, is_power, is_ratio
+from ..storage.metadata.quantities import check_units, is_other_multiple, is_ratio
 from ..storage.metadata.unit_names import split_origin
 from ..storage.opening.adapters import is_plain
 from ..storage.opening.parameters import units_of
+from ..storage.parts.bounds import with_unit_of_bounds
 from ..system.errors import ArgumentError
 from .advice import refuse_uncalled
 from .arguments import named_array
@@ -46,7 +48,11 @@ def with_checked_units(request: Request) -> Request:
 
 def _units_of_points(request: Request, name: str) -> list[Any]:
     array = named_array(request.argument(name), name, request.layout, request.options)
-    return units_of(cells_of(array), name)
+    cells = cells_of(array)
+    if isinstance(cells, DiskArray):
+        unit = with_unit_of_bounds(cells.stored, cells.locking).units
+        return [] if unit is None else [unit]
+    return units_of(cells, name)
 
 
 def _check(score: Any, points: list[tuple[str, Any]]) -> None:
@@ -63,8 +69,8 @@ def _check(score: Any, points: list[tuple[str, Any]]) -> None:
             return
         bandwidth_units = ()
         table_units = [unit for *_, table in nodes_of(formula, "table") for unit in table.units]
-        _warn_of_other_units("a table", table_units, points[-1])
-        _warn_of_other_units("a constant", units_of(constants, "score"), points[-1])
+        _check_numbers("a table", table_units, points[-1])
+        _check_numbers("a constant", units_of(constants, "score"), points[-1])
     else:
         return
     for name, unit in points[:-1]:
@@ -73,13 +79,14 @@ def _check(score: Any, points: list[tuple[str, Any]]) -> None:
         check_units(unit, wanted, "bandwidth", partner, _advice("bandwidth", unit, partner, wanted), is_length=True)
 
 
-def _warn_of_other_units(what: str, units: list[Any], point: tuple[str, Any]) -> None:
-    """Warn of the ``units`` of numbers in a formula, which may be a bandwidth or anything else."""
+def _check_numbers(what: str, units: list[Any], point: tuple[str, Any]) -> None:
+    """Check the ``units`` of numbers in a formula. Those of another dimension than the points are no bandwidth."""
     partner, wanted = point
-    for unit in dict.fromkeys(map(str, units)):
-        if not is_power(unit, wanted):
-            text = "%s of the score has the unit %r, but %s has %r. Nothing is converted"
-            logger.warning(text, what, unit, partner, str(wanted))
+    for unit in map(str, units):
+        if is_other_multiple(unit, wanted):
+            sentence = f"{what} of the function has the unit {unit!r}, but {partner} has {str(wanted)!r}"
+            remedy = f"Nothing is converted: pass it as plain numbers, in the unit of {partner} if it is a bandwidth."
+            raise ArgumentError("score", f"the unit {unit!r}", f"that of {partner}", remedy, sentence=sentence)
 
 
 def _advice(name: str, unit: Any, partner: str, wanted: Any) -> str:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
-from ..storage import DiskArray, MatchedArray
+from ..storage import MatchedArray
 from ..storage.dtypes import SUPPORTED
 from ..storage.grids.patches import cells_of
 from ..storage.inputs import MASKS
@@ -17,10 +16,6 @@ from ..storage.libraries.dask_arrays import dask_array_in
 from ..storage.libraries.host import is_mapped
 from ..storage.libraries.wrappers import nested_arrays
 from ..storage.metadata.conventions import library_of, zero_fill_attributes
-from ..storage.metadata.quantities import Agreement, agreement
-from ..storage.metadata.unit_names import split_origin
-from ..storage.opening.adapters import is_dataset
-from ..storage.opening.parameters import units_of
 from ..system.library_internals import dask_shuffles_on_disk, xarray_contents
 
 logger = logging.getLogger("cqsa_arrays")
@@ -81,18 +76,3 @@ def _may_have_zeros(values: Any) -> bool:
     if type(values) is not np.ndarray or is_mapped(values):
         return True
     return not values.all()
-
-
-def warn_of_other_origins(query_ids: Any, key_ids: Any) -> None:
-    """Warn if ids in files are times that count from different origins, as two patterns of monthly files may."""
-    if not all(isinstance(ids, (str, os.PathLike, DiskArray)) or is_dataset(ids) for ids in (query_ids, key_ids)):
-        return
-    if isinstance(query_ids, str) and isinstance(key_ids, str) and query_ids == key_ids:
-        return
-    units = units_of(query_ids, "query_ids") + units_of(key_ids, "key_ids")
-    date_units = [unit for unit in units if split_origin(str(unit))[1]]
-    if len(date_units) == 2 and agreement(*date_units) is Agreement.DIFFERENT:
-        logger.warning(
-            "query_ids has the unit %r, but key_ids has %r, so equal ids are different times. Give both one unit",
-            *date_units,
-        )

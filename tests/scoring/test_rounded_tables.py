@@ -10,25 +10,48 @@ TIMES = 1_700_000_000 * 10**9 + 10**9 * np.arange(20)  # each second, in nanosec
 
 
 @pytest.mark.parametrize("form", [np.array, list, np.uint64, lambda ids: pd.Series(ids, dtype="Int64")])
-def test_a_table_warns_if_different_integers_become_equal(form, caplog):
-    table = cqsa.table(form([2**53, 2**53 + 1]))
-    assert table[0] == table[1] == 2**53
-    [message] = caplog.messages
-    assert "np.unique(..., return_inverse=True)[1] over all ids" in message
-    assert "subtract one reference" in message
+def test_a_table_is_refused_if_different_integers_become_equal(form):
+    with pytest.raises(cqsa.ArgumentError, match=r"return_inverse=True\)\[1\] over all ids.*subtract one reference"):
+        cqsa.table(form([2**53, 2**53 + 1]))
 
 
-def test_drawn_tables_warn_exactly_if_integers_merge(caplog):
+def test_drawn_tables_never_merge_integers_and_accept_exact_ones():
     random = np.random.default_rng(0)
-    outcomes = []
+    merged = exact = 0
     for _ in range(200):
         start = int(random.choice([-1, 1])) * 2 ** int(random.integers(51, 63))
         ids = (start + random.integers(-4, 4, 6) * 2 ** int(random.integers(0, 8))).tolist()
-        caplog.clear()
-        cqsa.table(ids)
-        outcomes.append(len(set(map(float, ids))) < len(set(ids)))
-        assert len(caplog.messages) == outcomes[-1], ids
-    assert 40 < sum(outcomes) < 160
+        if len(set(map(float, ids))) < len(set(ids)):
+            merged += 1
+            with pytest.raises(cqsa.ArgumentError, match="rounds integers"):
+                cqsa.table(ids)
+        elif list(map(float, ids)) == ids:
+            exact += 1
+            assert cqsa.table(ids)[:].tolist() == ids
+    assert min(merged, exact) > 40
+
+
+def test_nanoseconds_that_stay_apart_but_lose_their_differences_are_refused():
+    times = TIMES[0] + 1000 * np.arange(20)
+    with pytest.raises(cqsa.ArgumentError, match="subtract one reference"):
+        cqsa.table(times)
+    assert np.diff(cqsa.table(times - times[0])[:]).tolist() == [1000] * 19
+
+
+def test_a_slice_of_a_table_is_a_copy():
+    table = cqsa.table([1.0, 3.0])
+    weights = table[:]
+    weights /= weights.sum()
+    assert table[:].tolist() == [1, 3]
+
+
+@pytest.mark.parametrize("divisor", [lambda zero, key: zero, lambda zero, key: (key + 1) * zero])
+def test_a_formula_tells_the_sign_of_a_zero_divisor(divisor):
+    q, k, v = np.random.default_rng(0).standard_normal((3, 12, 4))
+    for zero, sign in ((0.0, 1), (-0.0, -1)):
+        out = cqsa.attention(q, k, v, score=lambda product, key, zero=zero: np.tanh(product / divisor(zero, key)))
+        weights = np.exp(sign * np.sign(q @ k.T))
+        np.testing.assert_allclose(out, weights @ v / weights.sum(axis=1, keepdims=True))
 
 
 def test_rounded_integers_that_stay_apart_and_floats_are_quiet(caplog):

@@ -19,6 +19,7 @@ from numpy.lib.mixins import NDArrayOperatorsMixin as Operators
 from ...system.errors import ArgumentError
 from ...system.wording import joined_words, type_phrase
 from . import advice, formula, integers
+from .compared_tables import check_compared_tables
 from .tree import DIFFERENCE, MAX_OPERATIONS, PREDICATES, Node, Table, nodes_of, of_tokens, variables_of, walk
 
 
@@ -74,6 +75,18 @@ def _by_constant(name: str, a: Node, b: Node) -> Node:
     return name, a, b
 
 
+def _quotient(a: Node, b: Node) -> Node:
+    return "divide", a, _with_signed_zeros(b)
+
+
+def _with_signed_zeros(node: Node) -> Node:
+    """Write -0 as an operation. It gives a quotient another sign than 0 does, but equals 0 in the keys of caches."""
+    if isinstance(node, tuple):
+        return (node[0], *map(_with_signed_zeros, node[1:]))
+    is_negative_zero = isinstance(node, float) and node == 0 and math.copysign(1, node) < 0
+    return ("negative", 0.0) if is_negative_zero else node
+
+
 def _power(base: Node, exponent: Node) -> Node:
     """Return ``base ** exponent`` in the operations of formulas."""
     if not isinstance(exponent, float):
@@ -81,7 +94,7 @@ def _power(base: Node, exponent: Node) -> Node:
     if exponent == 0:
         return 1.0
     if exponent < 0:
-        return "divide", 1.0, _power(base, -exponent)
+        return _quotient(1.0, _power(base, -exponent))
     if exponent.is_integer():
         factors = [base] * min(int(exponent), MAX_OPERATIONS + 2)  # Symbol refuses a product this long anyway
         return reduce(lambda a, b: ("multiply", a, b), factors)
@@ -118,7 +131,8 @@ _RULES: dict[str, Callable[..., Node]] = {
 _FORMULA_RULES: dict[str, Callable[..., Node]] = {
     **{name: partial(_comparison, name) for name in ("less", "less_equal", "equal")},
     "power": _power,
-    "floor_divide": lambda a, b: ("floor", ("divide", a, b)),
+    "divide": _quotient,
+    "floor_divide": lambda a, b: ("floor", _quotient(a, b)),
     "remainder": lambda a, b: ("subtract", a, ("multiply", b, ("floor", ("divide", a, b)))),
 }
 _CONDITION_RULES: dict[str, Callable[..., Node]] = {
@@ -279,10 +293,13 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
         if refusal is None:  # a fault of the function itself
             raise
         raise refusal from error
-    if not variables_of(node):
+    parts = list(walk(node))
+    if not any(isinstance(part, str) for part in parts):
         sentence = "the function returns a constant"
         remedy = "Its result must depend on one of its parameters."
         raise ArgumentError(argument, "a function that returns a constant", language.kind, remedy, sentence=sentence)
+    if any(isinstance(part, Table) and part.meaning for part in parts):
+        check_compared_tables(node, argument)
     return node
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from ...system.json_text import plain
+from ..meanings import Meaning
 
 Node = float | str | tuple[Any, ...]
 Array = Any  # numpy.ndarray, or a number
@@ -38,6 +39,7 @@ class Table:
     """Numbers that a score function or a mask condition can look up, returned by `table`."""
 
     units: tuple[str, ...] = ()  # the units in which the numbers were given
+    meaning: Meaning = None
 
     def __init__(self, numbers: Array) -> None:
         self.is_boolean = np.asarray(numbers).dtype == bool
@@ -53,7 +55,8 @@ class Table:
     def __getitem__(self, index: Any) -> Any:
         if hasattr(index, "look_up"):  # a symbol, while a function is traced
             return index.look_up(self)
-        return self.numbers[index] != 0 if self.is_boolean else self.numbers[index]
+        entries = self.numbers[index]
+        return entries != 0 if self.is_boolean else entries.copy()  # an edit would not change the hash
 
     def __len__(self) -> int:
         return len(self.numbers)

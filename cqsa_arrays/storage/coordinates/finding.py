@@ -54,7 +54,11 @@ def coordinates_of(array: Any, wanted: Lengths) -> dict[str, Variable]:
     for name, variable in _of_array(array, wanted).items():
         with omitted_on_error(name, variable.role):
             variables[name] = _with_valid_range(with_readable_gaps(variable))
-    return variables
+    return {
+        name: variable
+        for name, variable in variables.items()
+        if not isinstance(variable.role, Bounds) or variable.role.coordinate in variables
+    }
 
 
 def _with_valid_range(variable: Variable) -> Variable:
@@ -123,7 +127,7 @@ def _read_labels(coordinate: Any, name: str, key: Key) -> np.ndarray:
         if getattr(values.dtype, "tz", None) is not None and values.ndim == 1:  # files have no time zones
             return np.asarray(values[key].to_index().tz_convert(None))
         block = np.asarray(loaded(values[key]).values)
-    encoding = encoding_of(coordinate, block.dtype, name) if block.dtype.kind in "iuf" else None
+    encoding = encoding_of(coordinate, block.dtype, name, elements=block) if block.dtype.kind in "iuf" else None
     return block if encoding is None else encoding.with_gaps(block)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import re
 from bisect import bisect_right
@@ -23,8 +22,6 @@ from .attached import is_same_projection
 from .storable import rebased, with_nan_for_missing_times
 from .valid_range import Limit
 from .variable import TEXT, GridMapping, Key, UnfitCoordinateError, Variable, omitted_on_error, warn_of_omission
-
-logger = logging.getLogger("cqsa_arrays")
 
 
 def joined_coordinates(parts: Iterable[tuple[str, Mapping[str, Variable]]], tokens: str) -> dict[str, Variable]:
@@ -132,7 +129,7 @@ def _concatenated(pieces: Sequence[Variable], dimension: str) -> Variable:
 
 
 def _joined_limits(pieces: Sequence[Variable]) -> tuple[Limit, ...]:
-    """Return limits within which the valid labels of all ``pieces`` lie. Warns if invalid ones do too."""
+    """Return limits within which the valid labels of all ``pieces`` lie, and no others. Raises CqsaError."""
     if all(piece.limits == pieces[0].limits for piece in pieces):
         return pieces[0].limits
     stated = [limit for piece in pieces for limit in piece.limits]
@@ -148,10 +145,7 @@ def _joined_limits(pieces: Sequence[Variable]) -> tuple[Limit, ...]:
             if valid.size:
                 limits = tuple(limit.including(valid.min().item()).including(valid.max().item()) for limit in limits)
     if any(_gains_valid_labels(piece, limits) for piece in pieces):
-        logger.warning(
-            "the parts have different valid ranges for %r. The range of the output covers them all, and so includes"
-            " labels that are outside the range of their own part", pieces[0].name,
-        )  # fmt: skip
+        raise UnfitCoordinateError("its parts have different valid ranges, and no one range hides the same labels")
     return limits
 
 

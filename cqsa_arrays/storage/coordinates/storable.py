@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import sys
 from collections.abc import Mapping, Sequence
@@ -14,9 +13,7 @@ import numpy as np
 from ..metadata.conventions import changes_values
 from ..metadata.times import DAY_NS, GREGORIAN, NOT_A_TIME, STEPS_NS, TimeUnit, counts_time, longest_step_ns, time_unit
 from .valid_range import rebased_limits
-from .variable import TEXT, UnfitCoordinateError, Variable, plain_value
-
-logger = logging.getLogger("cqsa_arrays")
+from .variable import TEXT, GridMapping, UnfitCoordinateError, Variable, plain_value
 
 # Attributes that belong to the input's file, or that name its variables. ``link_attributes`` restores some.
 _NOT_COPIED = {
@@ -58,7 +55,8 @@ def storable(variable: Variable, encoding: Mapping[str, Any]) -> Variable:
 def with_readable_gaps(variable: Variable) -> Variable:
     """Return ``variable`` with NaN for missing times, unless xarray reads NOT_A_TIME as such. Raises CqsaError.
 
-    xarray decodes the dates that NumPy cannot hold with cftime, for which that number is an error.
+    xarray decodes the dates that NumPy cannot hold with cftime, for which that number is an error, and which shows
+    the origin for NaN. Such dates are not stored.
     """
     if not counts_time(variable.attributes) or variable.dtype.name not in ("int64", "float32", "float64"):
         return variable
@@ -71,11 +69,8 @@ def with_readable_gaps(variable: Variable) -> Variable:
         extremes += [int(block.min(initial=0, where=is_time)), int(block.max(initial=0, where=is_time))]
     if not has_gaps or _is_numpy_time(variable.attributes, extremes):
         return variable
-    if " since " in variable.attributes["units"] and variable.is_coordinate:
-        logger.warning(
-            "the coordinate %r has missing dates, which the output stores as NaN. In its calendar or range, xarray"
-            " then shows wrong dates, such as the origin for a gap: open it with decode_times=False", variable.name,
-        )  # fmt: skip
+    if " since " in variable.attributes["units"] and not isinstance(variable.role, GridMapping):
+        raise UnfitCoordinateError("it has missing dates, and in its calendar or range xarray would show wrong ones")
     return variable if variable.dtype.kind == "f" else variable.mapped(with_nan_for_missing_times, np.float64)
 
 

@@ -12,7 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from ...scoring.meanings import Dates
 from ...system.errors import ArgumentError
+from .times import SECOND_NS, time_unit
 from .unit_names import CALENDAR, Measure, measure_of, split_origin
 
 logger = logging.getLogger("cqsa_arrays")
@@ -62,6 +64,21 @@ def unit_attributes(unit: str) -> dict[str, str]:
     return {"units": text, "calendar": calendar} if calendar else {"units": text}
 
 
+def dates_of(unit: object) -> Dates | None:
+    """Return the dates that numbers of ``unit`` stand for; None unless it counts time from an origin."""
+    text = _text(unit)
+    attributes = unit_attributes(text)
+    step, origin = split_origin(attributes["units"])
+    measure = measure_of(step) if origin else None
+    if measure is None or measure.powers != {("s", 1)}:
+        return None
+    step_ns = max(1, round(measure.size * SECOND_NS))
+    start = time_unit(attributes | {"units": f"days since {origin}"})  # months have no exact length
+    if start is None:
+        return Dates(text, step_ns, 0, origin)
+    return Dates(text, step_ns, start.origin_ns, start.calendar)
+
+
 def is_unit(value: object) -> bool:
     """Whether ``value``, which an array gives as its unit, says more than that it holds plain numbers."""
     if isinstance(value, (str, bytes)):
@@ -86,7 +103,7 @@ def _shown(unit: object) -> str:
 def check_units(unit: Any, wanted: Any, argument: str, partner: str, remedy: str, *, is_length: bool = False) -> None:
     """Raise ArgumentError if the ``unit`` of ``argument`` is known to differ from the ``wanted`` one of ``partner``.
 
-    Warn if that cannot be told. None stands for plain numbers, which suit any unit. ``agreement`` has the rule.
+    None stands for plain numbers, which suit any unit, as does a text without a known meaning.
     """
     verdict = agreement(unit, wanted, is_length=is_length)
     if verdict is Agreement.DIFFERENT:
@@ -95,7 +112,7 @@ def check_units(unit: Any, wanted: Any, argument: str, partner: str, remedy: str
         raise ArgumentError(argument, f"the unit {_shown(unit)}", expected, remedy, sentence=sentence)
     if verdict is Agreement.UNKNOWN:
         text = "%s has the unit %r, and %s has %r. They are assumed to be the same, and nothing is converted"
-        logger.warning(text, argument, _text(unit), partner, _text(wanted))
+        logger.info(text, argument, _text(unit), partner, _text(wanted))
 
 
 def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
@@ -131,7 +148,14 @@ def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
         # A library defines its symbols. In free text, another spelling may have been chosen for a reason.
         is_text = isinstance(unit, str) or isinstance(other, str)
         return Agreement.UNKNOWN if is_text else Agreement.SAME
-    return Agreement.SAME if is_length else _by_origin(measure, other_measure)
+    if is_length:
+        return Agreement.SAME
+    dates = dates_of(unit)
+    other_dates = dates_of(other)
+    if dates is None or other_dates is None:
+        return _by_origin(measure, other_measure)
+    is_one_origin = (dates.origin_ns, dates.timeline) == (other_dates.origin_ns, other_dates.timeline)
+    return Agreement.SAME if is_one_origin else Agreement.DIFFERENT
 
 
 def _beside_ratio(unit: Any) -> Agreement:
@@ -145,28 +169,28 @@ def _beside_ratio(unit: Any) -> Agreement:
     return Agreement.SAME
 
 
-def is_power(unit: Any, base: Any) -> bool:
-    """Whether ``unit`` is known to be ``base``, its square, or the inverse of either, as in a formula of a distance."""
-    if agreement(unit, base, is_length=True) is Agreement.SAME:
-        return True
+def is_other_multiple(unit: Any, base: Any) -> bool:
+    """Whether ``unit`` has the dimension of ``base``, of its square or of the inverse of either, but another size.
+
+    >>> [is_other_multiple(unit, "km") for unit in ("m", "m-2", "kilometres", "km2", "s")]
+    [True, True, False, False, False]
+    """
     measure = measure_of(_text(unit))
     base_measure = measure_of(_text(base))
-    if measure is None or base_measure is None:
+    if measure is None or base_measure is None or not measure.powers:
         return False
     return any(
         measure.powers == {(name, own * power) for name, own in base_measure.powers}
-        and math.isclose(measure.size, base_measure.size**power)
-        for power in (2, -1, -2)
+        and not math.isclose(measure.size, base_measure.size**power)
+        for power in (1, 2, -1, -2)
     )
 
 
 def _by_origin(measure: Measure, other: Measure) -> Agreement:
-    if type(measure.origin) is not type(other.origin):
+    """Compare units of one size that are not both dates, such as temperatures."""
+    if measure.origin is None or other.origin is None:
         return Agreement.UNKNOWN
-    if measure.origin == other.origin:  # calendars drift apart, but may not have yet
-        return Agreement.SAME if measure.calendar == other.calendar else Agreement.UNKNOWN
-    is_unread_date = isinstance(measure.origin, str) and ("s", 1) in measure.powers
-    return Agreement.UNKNOWN if is_unread_date else Agreement.DIFFERENT
+    return Agreement.SAME if measure.origin == other.origin else Agreement.DIFFERENT
 
 
 def _by_conversion(unit: Any, other: Any) -> Agreement:

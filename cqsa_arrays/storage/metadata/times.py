@@ -6,6 +6,9 @@ from collections.abc import Mapping
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+import numpy as np
+
+from ...system.errors import ArgumentError
 from .unit_names import date_fields, measure_of, split_origin
 
 SECOND_NS = 10**9
@@ -90,6 +93,16 @@ def may_be_xarray_time(attributes: Mapping[str, Any]) -> bool:
 def longest_step_ns(divisor_ns: int) -> int:
     """Return the longest of ``STEPS_NS`` of which ``divisor_ns`` is a multiple."""
     return next(step_ns for step_ns in STEPS_NS.values() if divisor_ns % step_ns == 0)
+
+
+def check_shifted_times(times: np.ndarray, shift: int, label: str) -> None:
+    """Raise ArgumentError unless int64 holds these integer ``times`` plus ``shift``."""
+    if times.itemsize < 8 or not times.size:
+        return
+    if int(times.min()) + shift < NOT_A_TIME or int(times.max()) + shift >= -NOT_A_TIME:
+        sentence = "its times do not fit in int64 when they count from the origin of the first part"
+        remedy = "Save the parts with one origin, or in a longer step."
+        raise ArgumentError(label, "times beyond int64", "smaller ones", remedy, sentence=sentence)
 
 
 def _units(attributes: Mapping[str, Any]) -> str:

@@ -11,8 +11,6 @@ import re
 from collections import Counter
 from dataclasses import dataclass, replace
 
-import numpy as np
-
 # Follows a unit of time whose attribute ``calendar`` is not the usual one.
 CALENDAR = ", calendar "
 
@@ -23,8 +21,7 @@ class Measure:
 
     size: float
     powers: frozenset[tuple[str, int]]
-    origin: np.datetime64 | str | None = None
-    calendar: str = ""
+    origin: str | None = None
     may_be_phrase: bool = False  # text such as "degrees K" only looks like a product
 
 
@@ -129,13 +126,12 @@ def measure_of(text: str) -> Measure | None:
     >>> measure_of("km/h").size == 1000 / 3600, measure_of("furlong")
     (True, None)
     """
-    text, _, calendar = text.partition(CALENDAR)
+    text, _, _ = text.partition(CALENDAR)
     step, since = split_origin(text)
     measure = _word(step) or _product(step)
     if measure is None or not since:
         return measure
-    origin = _date(since)
-    return replace(measure, origin=since if origin is None else origin, calendar=calendar)
+    return replace(measure, origin=since)
 
 
 def _word(word: str) -> Measure | None:
@@ -166,18 +162,3 @@ def date_fields(text: str) -> tuple[str, ...] | None:
     """Split a moment into year, month, day, hour, minute, second, and the sign, hours and minutes of its zone."""
     parts = _DATE.fullmatch(text)
     return None if parts is None else parts.groups("0")
-
-
-def _date(text: str) -> np.datetime64 | None:
-    """Return the moment that ``text`` names, in UTC; None if it is no date of the usual calendar."""
-    fields = date_fields(text)
-    if fields is None:
-        return None
-    year, month, day, hour, minute, second, sign, zone_hours, zone_minutes = fields
-    try:
-        local = np.datetime64(f"{year:0>4}-{month:0>2}-{day:0>2}T{hour:0>2}:{minute:0>2}", "us")
-    except ValueError:
-        return None
-    zone = np.timedelta64(60 * int(zone_hours) + int(zone_minutes), "m")
-    utc = local + zone if sign == "-" else local - zone
-    return utc + np.timedelta64(round(float(second) * 1e6), "us")

@@ -18,12 +18,12 @@ MAX_SHIFT = 2**62
 
 
 def shared_time_unit(parts: Sequence[StoredArray], argument: str) -> TimeUnit | None:
-    """Return the unit of the first of ``parts``, if all have dates that can be counted in it; else None.
+    """Return the unit of the first of ``parts``, if they have dates in several units that can be counted in it.
 
     Raises ArgumentError for a part whose step or calendar is not that of most.
     """
     units = [part.time_unit for part in parts if part.time_unit is not None and part.time_unit.origin]
-    if len(units) < len(parts):
+    if len(units) < len(parts) or len({unit._replace(origin="") for unit in units}) == 1:
         return None
     scales = [(unit.step_ns, unit.calendar) for unit in units]
     [(usual, _)] = Counter(scales).most_common(1)
@@ -62,9 +62,9 @@ def conversion_advice(part: StoredArray, model: StoredArray) -> str:
 def counted_from(part: StoredArray, origin: TimeUnit | None) -> StoredArray:
     """Return ``part`` with its times counted from the origin of that unit; for None, from its own."""
     shift = Fraction(0) if origin is None or part.time_unit is None else _shift(part.time_unit, origin)
+    encoding = part.encoding or Encoding(part.dtype, part.dtype, part.dtype)
     if part.encoding is None and not shift:
         return part
-    encoding = part.encoding or Encoding(part.dtype, part.dtype, part.dtype)
     return replace(part, encoding=encoding.with_time_shift(int(shift) if shift.denominator == 1 else float(shift)))
 
 

@@ -79,11 +79,12 @@ def test_labels_and_distances_count_from_the_origin(word, caplog):
 def test_xarray_opens_an_output_with_an_unwritten_time(units, calendar, has_nat, out, caplog):
     write("in.nc", [10, 11, 12], units, calendar, records=4)
     smooth("in.nc:/x", out)
-    times = load(out).time.values
-    expected = xarray.decode_cf(xarray.Dataset({"t": ("t", [10, 11, 12], {"units": units, "calendar": calendar})}))
-    np.testing.assert_array_equal(times[:3], expected.t)
-    assert ("'time' has missing dates" in caplog.text) != has_nat
-    assert np.isnat(times[3]) if has_nat else np.isnan(load(out, decode_times=False).time[3])
+    result = load(out)
+    assert ("time" in result.coords) == has_nat
+    assert ("lacks the coordinate 'time': it has missing dates" in caplog.text) != has_nat
+    if has_nat:
+        times = xarray.Dataset({"t": ("t", [10, 11, 12, np.nan], {"units": units, "calendar": calendar})})
+        np.testing.assert_array_equal(result.time, xarray.decode_cf(times).t)
 
 
 @pytest.mark.parametrize("units", ["hours after 2000-01-01", "hours"])
@@ -93,13 +94,12 @@ def test_a_missing_time_that_xarray_does_not_decode_is_nan(units):
     np.testing.assert_array_equal(load("out.zarr", decode_timedelta=False).time, [10, 11, np.nan])
 
 
-def test_an_unwritten_time_of_a_model_stays_missing_when_parts_are_rebased():
+def test_an_unwritten_time_of_a_model_does_not_become_a_date_when_parts_are_rebased(caplog):
     write("part-1.nc", [0, 1], "days since 2000-01-01", "360_day", "i8", records=3)
     write("part-2.nc", [0, 1], "days since 2001-01-01", "360_day", "i8")
     smooth("part-*.nc:/x", "out.nc")
-    assert load("out.nc").time.values[-1] == cftime.Datetime360Day(2001, 1, 2)
-    with netCDF4.Dataset("out.nc") as file:
-        assert file["time"][:].tolist() == [0, 1, None, 360, 361]
+    assert "time" not in load("out.nc").coords
+    assert "it has missing dates" in caplog.text
 
 
 @pytest.mark.parametrize("dtype", ["f4", "i2"])

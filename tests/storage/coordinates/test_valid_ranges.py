@@ -140,10 +140,10 @@ def test_the_range_of_parts_covers_the_valid_labels_of_each(second, caplog):
     assert not caplog.messages
 
 
-def test_a_gap_within_the_range_of_another_part_gets_a_warning(caplog):
+def test_a_gap_within_the_range_of_another_part_leaves_the_coordinate_out(caplog):
     write("in-0.nc", np.array([0.0, 15]), {"valid_range": [0.0, 9.0]})
     write("in-1.nc", np.array([10.0, 19]), {"valid_range": [10.0, 19.0]})
     copy_coordinates("in-*.nc:/x", "out.nc")
-    assert load("out.nc").c.values.tolist() == [0, 15, 10, 19]
+    assert "c" not in load("out.nc").coords
     [message] = caplog.messages
-    assert "different valid ranges for 'c'" in message
+    assert "lacks the coordinate 'c': its parts have different valid ranges" in message

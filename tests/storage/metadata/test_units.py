@@ -50,7 +50,7 @@ def in_folder(tmp_path, monkeypatch, caplog):
         ("days since 2000-01-02", "days since 2000-01-01", "different", "same"),
         ("day since 2000-01-01T01:30:00+01:30", "days since 2000-1-1", "same", "same"),
         ("days since 1999-12-31 23:00:00 -1:00", "days since 2000-1-1 0:0:0.0", "same", "same"),
-        ("days since the start", "days since 2000-01-01", "unknown", "same"),
+        ("days since the start", "days since 2000-01-01", "different", "same"),
         ("%", "1", "different", "different"),
         ("m/km", "dimensionless", "different", "different"),
         ("1", "km", "same", "same"),
@@ -69,7 +69,8 @@ def test_calendars():
         return stated_unit({"units": f"days since {year}-01-01", "calendar": calendar})
 
     assert agreement(unit("standard"), unit("proleptic_gregorian")).value == "same"
-    assert agreement(unit("standard"), unit("noleap")).value == "unknown"
+    assert agreement(unit("standard"), unit("noleap")).value == "different"
+    assert agreement(unit("365_day"), unit("noleap")).value == "same"
     assert agreement(unit("noleap", 2001), unit("noleap")).value == "different"
 
 
@@ -145,11 +146,13 @@ CALLS = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_each_call_refuses_or_warns_once(name, caplog):
+def test_each_call_refuses_or_remarks_once(name, caplog):
+    caplog.set_level(logging.INFO, "cqsa_arrays")
     with pytest.raises(cqsa.ArgumentError, match="it has the unit 'km'"):
         CALLS[name](subclass(X, unit="km"), subclass(X, unit="m"))
     CALLS[name](subclass(X, unit="meters"), subclass(X, unit="m"))
     assert caplog.text.count("q has the unit 'meters', and k has 'm'") == 1
+    assert {record.levelname for record in caplog.records} == {"INFO"}
 
 
 def test_a_score_keeps_its_unit_in_a_pickle_and_beside_labels():
@@ -160,17 +163,30 @@ def test_a_score_keeps_its_unit_in_a_pickle_and_beside_labels():
             cqsa.log_sum_exp(k, k, score=score)
 
 
-def test_a_table_in_another_unit_gets_a_warning(caplog):
-    widths = cqsa.table(subclass(X[:, 0], unit="m"))
-    cqsa.log_sum_exp(X, subclass(X, unit="km"), score=lambda squared_distance, key: -squared_distance / widths[key])
-    assert "a table of the score has the unit 'm', but k has 'km'" in caplog.text
+def test_a_table_in_another_unit_is_refused_with_advice_that_works():
+    def call(widths):
+        table = cqsa.table(widths)
+        keys = subclass(X, unit="km")
+        return cqsa.log_sum_exp(X, keys, score=lambda squared_distance, key: -squared_distance / table[key] ** 2 / 2)
+
+    metres = np.full(len(X), 500.0)
+    with pytest.raises(cqsa.ArgumentError, match=r"a table of the function has the unit 'm', but k has 'km'.*plain"):
+        call(subclass(metres, unit="m"))
+    np.testing.assert_allclose(call(metres / 1000), cqsa.log_sum_exp(X, X, score=SCORE))
 
 
-@pytest.mark.parametrize(("unit", "warns"), [("m", True), ("m**2", True), ("km", False), ("km**2", False)])
-def test_a_constant_in_another_unit_gets_a_warning(unit, warns, caplog):
-    width = subclass(2.0, unit=unit)
-    cqsa.log_sum_exp(X, subclass(X, unit="km"), score=lambda squared_distance: -squared_distance / width)
-    assert ("a constant of the score has the unit" in caplog.text) == warns
+@pytest.mark.parametrize("unit", ["m", "m**2", "m-2", "km", "km**2", "kilometres", "s", "%", "px"])
+def test_a_constant_is_refused_in_another_unit_of_the_same_dimension(unit, caplog):
+    def call(width):
+        return cqsa.log_sum_exp(X, subclass(X, unit="km"), score=lambda squared_distance: -squared_distance / width)
+
+    expected = call(2.0)
+    if unit.startswith("m"):
+        with pytest.raises(cqsa.ArgumentError, match="a constant of the function has the unit"):
+            call(subclass(2.0, unit=unit))
+    else:
+        np.testing.assert_allclose(call(subclass(2.0, unit=unit)), expected)
+    assert not caplog.text
 
 
 @pytest.mark.parametrize("carrier", ["xarray", "hdf5", "astropy", "pint"])

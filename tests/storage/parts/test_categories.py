@@ -1,7 +1,8 @@
-"""Joined codes of AnnData's categorical columns get a warning if their files number the categories differently."""
+"""The codes of AnnData's categorical columns are compared by their categories, or refused."""
 
 import os
 import shutil
+from contextlib import nullcontext
 
 import anndata
 import h5py
@@ -15,7 +16,7 @@ from support.ray_stand_in import Ray
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import distributed
-from cqsa_arrays.storage.parts import categories
+from cqsa_arrays.storage.metadata import columns
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*zarr", "ignore:.*Zarr")
 X = np.random.default_rng(0).standard_normal((40, 4))
@@ -48,19 +49,25 @@ def attend(ids):
     return cqsa.attention(X, X, X, mask=cqsa.segments(ids))
 
 
-def assert_warned(caplog):
-    [warning] = caplog.messages
-    assert "their categories differ" in warning
+def refused(is_refused=True, match="their categories differ"):
+    return pytest.raises(cqsa.CqsaError, match=match) if is_refused else nullcontext()
 
 
 @pytest.mark.parametrize(("suffix", "zarr_format"), [("h5ad", 0), ("zarr", 2), ("zarr", 3), ("zarr.zip", 2)])
 @pytest.mark.parametrize("second", [["a", "b"], ["c", "d"], ["b", "a"], ["a", "b", "c"]])
-def test_only_different_categories_get_a_warning(second, suffix, zarr_format, caplog):
+def test_only_categories_that_contradict_are_refused(second, suffix, zarr_format, caplog):
     name = write(f"s1.{suffix}", ["a", "b"], zarr_format)
     write(f"s2.{suffix}", second, zarr_format)
-    attend(name.replace("s1", "s?"))
-    assert len(caplog.messages) == (second != ["a", "b"])
-    assert all("their categories differ" in message for message in caplog.messages)
+    with refused(second[:2] != ["a", "b"]):
+        assert_close(attend(name.replace("s1", "s?")), attend(np.r_[np.arange(20) % 2, np.arange(20) % len(second)]))
+    assert not caplog.messages
+
+
+def test_a_short_list_of_categories_does_not_hide_a_contradiction():
+    for number, donors in enumerate([["a"], ["a", "b"], ["a"], ["a", "c"]]):
+        write(f"s{number}.h5ad", donors)
+    with refused(match=r"s1\.h5ad.* and .*s3\.h5ad"):
+        attend(PATTERN)
 
 
 def on_cluster():
@@ -83,37 +90,36 @@ USES = {
 
 
 @pytest.mark.parametrize("use", USES)
-def test_each_use_warns_once(use, caplog):
+def test_each_use_is_refused(use):
     write("s1.h5ad", ["a", "b"])
     write("s2.h5ad", ["c", "d"])
-    USES[use]()
-    assert_warned(caplog)
+    with refused():
+        USES[use]()
+    assert not os.path.exists("out.h5")
 
 
-def test_the_command_warns_once(caplog, capsys):
-    write("s1.h5ad", ["a", "b"])
-    write("s2.h5ad", ["c", "d"])
-    np.savez("x.npz", q=X, k=X, v=X)
-    done = run_command(capsys, "attend", "x.npz", "--segments", PATTERN, "-o", "out.h5")
-    assert done.code == 0
-    assert (done.err or caplog.text).count("their categories differ") == 1
-
-
-def test_the_advice_works(caplog):
+def test_the_advice_works_in_python_and_for_a_command(capsys):
     write("s1.h5ad", ["a", "b"])
     write("s2.h5ad", ["b", "c"])
-    attend(PATTERN)
-    columns = []
+    np.savez("x.npz", q=X, k=X, v=X)
+    done = run_command(capsys, "attend", "x.npz", "--segments", PATTERN, "-o", "out.h5")
+    assert done.code == 2
+    loaded = []
     for path in ("s1.h5ad", "s2.h5ad"):
         with h5py.File(path) as file:
-            columns.append(anndata.io.read_elem(file["obs/donor"]))
-    ids = eval(caplog.messages[0].rpartition("pass ")[2], {"pandas": pandas, "columns": columns})
-    assert_close(attend(ids), attend([0, 1] * 10 + [1, 2] * 10))
+            loaded.append(anndata.io.read_elem(file["obs/donor"]))
+    advice = " ".join(done.err.split()).rpartition("and name, ")[2].removesuffix(".")
+    ids = eval(advice, {"pandas": pandas, "columns": loaded})
+    expected = attend([0, 1] * 10 + [1, 2] * 10)
+    assert_close(attend(ids), expected)
+    np.save("ids.npy", ids)
+    assert run_command(capsys, "attend", "x.npz", "--segments", "ids.npy", "-o", "out.h5").code == 0
+    assert_close(cqsa.open("out.h5:/out")[...], expected)
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_drawn_categories_in_mixed_formats(seed, caplog, monkeypatch):
-    monkeypatch.setattr(categories, "BLOCK_CATEGORIES", 3)
+def test_drawn_categories_in_mixed_formats(seed, monkeypatch):
+    monkeypatch.setattr(columns, "BLOCK_BYTES", 24)
     rng = np.random.default_rng(seed)
     numbers = rng.permutation(100)[: rng.integers(2, 10)]
     donors = [numbers, numbers / 4, np.array([f"é{number}" for number in numbers], object)][seed % 3]
@@ -122,8 +128,8 @@ def test_drawn_categories_in_mixed_formats(seed, caplog, monkeypatch):
     if is_changed:
         lists[rng.integers(4)][-2:] = donors[-2:][::-1]
     names = [write(f"s{number}.{rng.choice(['h5ad', 'zarr'])}", part) for number, part in enumerate(lists)]
-    cqsa.open(names)[...]
-    assert len(caplog.messages) == is_changed
+    with refused(is_changed):
+        cqsa.open(names)[...]
 
 
 def replace_categories(path, make):
@@ -133,14 +139,14 @@ def replace_categories(path, make):
 
 
 @pytest.mark.parametrize("second", [["a", "b"], ["c", "d"]])
-def test_nullable_strings(second, caplog):
+def test_nullable_strings(second):
     write("s1.h5ad", ["a", "b"])
     write("s2.h5ad", ["a", "b"])
     strings = pandas.array(second, "string")
     with anndata.settings.override(allow_write_nullable_strings=True):
         replace_categories("s2.h5ad", lambda column: anndata.io.write_elem(column, "categories", strings))
-    attend(PATTERN)
-    assert len(caplog.messages) == (second != ["a", "b"])
+    with refused(second != ["a", "b"]):
+        attend(PATTERN)
 
 
 ODD = {
@@ -158,26 +164,69 @@ ODD = {
 
 
 @pytest.mark.parametrize("kind", ODD)
-def test_odd_categories_raise_nothing(kind, caplog, monkeypatch):
-    monkeypatch.setattr(categories, "MAX_COMPARED", 100)
+def test_odd_categories_are_ignored_unless_they_are_too_many_to_compare(kind, caplog):
     for path in ("s1.h5ad", "s2.h5ad"):
         write(path, ["a", "b"])
         replace_categories(path, ODD[kind])
-    attend(PATTERN)
+    with refused(kind in ("many", "large chunks"), "cannot be compared"):
+        attend(PATTERN)
     assert not caplog.messages
 
 
-def test_damaged_categories_raise_nothing(caplog):
+def test_damaged_categories_are_refused():
     write("s1.zarr", ["a", "b"])
     write("s2.zarr", ["a", "b"])
     os.truncate("s2.zarr/obs/donor/categories/0", 5)
-    attend("s?.zarr/obs/donor/codes")
-    assert not caplog.messages
+    with refused(match="the categories of .*s2"):
+        attend("s?.zarr/obs/donor/codes")
 
 
-def test_a_part_without_categories_needs_no_warning(caplog):
+def test_a_part_without_categories_suits_any(caplog):
     write("s1.h5ad", ["a", "b"])
     write("s2.h5ad", ["a"])
     replace_categories("s2.h5ad", lambda column: column.create_dataset("categories", (0,), "S1"))
     attend("s?.h5ad:/obs/donor/codes")
     assert not caplog.messages
+
+
+def by_names(query_donors, key_donors):
+    """Return the result in which each cell sees those of its donor."""
+    return cqsa.attention(
+        X[:20], X[20:], X[20:], mask=np.resize(query_donors, 20)[:, None] == np.resize(key_donors, 20)
+    )
+
+
+@pytest.mark.parametrize("suffix", ["h5ad", "zarr", "zarr.zip"])
+@pytest.mark.parametrize("key_donors", [["a", "c"], ["c", "a"], ["a", "b", "c"], ["b", "d", "c"], ["a", "c", "b"]])
+def test_queries_and_keys_are_compared_by_their_categories(key_donors, suffix):
+    queries = write("s1.h5ad", ["a", "c"])
+    keys = write(f"s2.{suffix}", key_donors)
+    with h5py.File("s1.h5ad") as file:
+        for query_ids in (queries, PATTERN.replace("?", "[1]"), cqsa.open(queries), file["obs/donor/codes"]):
+            out = cqsa.attention(X[:20], X[20:], X[20:], mask=cqsa.segments(query_ids, keys))
+            assert_close(out, by_names(["a", "c"], key_donors))
+
+
+def test_missing_codes_stay_apart_from_all_categories():
+    names = [write("s1.h5ad", ["a", "b"]), write("s2.h5ad", ["b", "a"])]
+    with h5py.File("s2.h5ad", "a") as file:
+        file["obs/donor/codes"][::4] = -1
+    out = cqsa.attention(X[:20], X[20:], X[20:], mask=cqsa.segments(*names))
+    assert_close(out, by_names(["a", "b"], ["", "a", "b", "a"]))
+
+
+def test_tables_of_unlike_codes_are_refused_with_advice_that_works():
+    def attend_to_equal(query_codes, key_codes):
+        own = cqsa.table(query_codes)
+        other = cqsa.table(key_codes)
+        return cqsa.attention(X[:20], X[20:], X[20:], mask=cqsa.visible(lambda query, key: own[query] == other[key]))
+
+    first = write("s1.h5ad", ["a", "c"])
+    assert_close(attend_to_equal(first, write("s2.h5ad", ["a", "c", "b"])), by_names(["a", "c"], ["a", "c", "b"]))
+    with refused(match=r"categories differ.*set_categories\(names\)\.codes"):
+        attend_to_equal(first, write("s2.h5ad", ["a", "b", "c"]))
+    codes = []
+    for path in ("s1.h5ad", "s2.h5ad"):
+        with h5py.File(path) as file:
+            codes.append(anndata.io.read_elem(file["obs/donor"]).set_categories(["a", "b", "c"]).codes)
+    assert_close(attend_to_equal(*codes), by_names(["a", "c"], ["a", "b", "c"]))

@@ -180,11 +180,68 @@ def test_a_part_that_differs_from_another_only_in_its_calendar_is_refused():
         cqsa.open("t-*.h5:/x")
 
 
-def test_origins_that_earlier_releases_took_for_the_same_keep_their_values(caplog):
-    for day in (28, 29):
+def test_origins_are_dates_of_their_own_calendar(caplog):
+    for day in (28, 29, 30):
         write(f"t-{day}.nc", [0], f"days since 2001-02-{day}", "360_day")
-    assert cqsa.open("t-*.nc:/time")[...].tolist() == [0, 0]
-    assert "assumed to be the same" in caplog.text
+    assert cqsa.open("t-*.nc:/time")[...].tolist() == [0, 1, 2]
+    for number, calendar in enumerate(["proleptic_gregorian", "standard"]):
+        write(f"old-{number}.nc", [0], "days since 1500-01-01", calendar)
+    assert cqsa.open("old-*.nc:/time")[...].tolist() == [0, 9]
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("attributes", [{}, {"_FillValue": np.uint64(7)}], ids=["plain", "with a fill value"])
+def test_unsigned_nanoseconds_stay_exact(attributes):
+    shift = 365 * 86400 * 10**9
+    for year in (2001, 2002):
+        save(f"t-{year}", np.array([0, 1], "u8"), units=f"nanoseconds since {year}-01-01", **attributes)
+    assert cqsa.open("t-*.h5:/x").read_parameter().tolist() == [0, 1, shift, shift + 1]
+    if not attributes:
+        assert cqsa.open("t-*.h5:/x")[...].tolist() == [0, 1, shift, shift + 1]
+    assert_close(cqsa.attention(*np.ones((2, 4, 1)), np.eye(4), mask=cqsa.segments("t-*.h5:/x")), np.eye(4))
+    as_values = cqsa.attention(*np.ones((2, 4, 1)), "t-*.h5:/x", mask=cqsa.window(0, 0))
+    assert as_values.ravel().tolist() == [0, 1, shift, float(shift + 1)]
+
+
+@pytest.mark.parametrize("times", [(2**63, 0), (0, 2**63 - 1)])
+def test_times_that_int64_cannot_hold_do_not_wrap(times):
+    for year, time in zip((2001, 2002), times, strict=True):
+        save(f"t-{year}", np.array([time], "u8"), units=f"nanoseconds since {year}-01-01")
+    with pytest.raises(ArgumentError, match="do not fit in int64"):
+        cqsa.open("t-*.h5:/x")[...]
+
+
+def write_bounds(dimension="time"):
+    """Write three months of daily cells, each file with its own origin. Return the bounds in days of the year."""
+    days = pd.date_range("2020-01-01", "2020-03-31")
+    bounds = np.stack([days, days + pd.Timedelta(days=1)], 1)
+    data = xr.Dataset(
+        {"time_bnds": ((dimension, "side"), bounds)}, {"time": (dimension, days, {"bounds": "time_bnds"})}
+    )
+    for month, part in data.groupby("time.month"):
+        encoding = {"time": {"units": f"days since 2020-{month}-01"}}
+        part.to_netcdf(f"b-{month}.nc", encoding=encoding)
+        part.to_zarr(f"b-{month}.zarr", encoding=encoding)
+    return np.arange(91)[:, None] + [0, 1]
+
+
+@pytest.mark.parametrize("dimension", ["time", "sample"])
+def test_bounds_count_from_the_origin_of_the_first_part(dimension):
+    expected = write_bounds(dimension)
+    for name in ("b-*.nc:/time_bnds", "b-*.zarr/time_bnds", [f"b-{month}.nc:/time_bnds" for month in (1, 2, 3)]):
+        np.testing.assert_array_equal(cqsa.open(name)[...], expected)
+    with pytest.raises(ArgumentError, match="Count both from one origin"):
+        cqsa.log_sum_exp("b-1.nc:/time_bnds", "b-2.nc:/time_bnds", score=cqsa.gaussian(1))
+
+
+def test_a_job_keeps_the_shift_of_bounds():
+    bounds = write_bounds()
+    source = cqsa.open("b-*.nc:/time_bnds").source()
+    source.files.expect(source.files.contents())
+    os.utime("b-2.nc", ns=(0, 10**9))
+    assert source.files.unchanged_part(1).encoding.time_shift == 31
+    source.close()
+    assert_job(bounds, *["b-*.nc:/time_bnds"] * 3, score=cqsa.gaussian(0.1))
 
 
 def test_the_refusal_names_the_part_with_the_rarer_step():
@@ -194,16 +251,86 @@ def test_the_refusal_names_the_part_with_the_rarer_step():
         cqsa.open("t-*.nc:/time")
 
 
-def test_ids_of_queries_and_keys_with_different_origins_get_a_warning(caplog):
-    write_months()
-    cqsa.segments("month-[12].nc:/time", TIME)
+def write_days():
+    """Write the days 3 to 5 of a month as queries, and its days 1 to 6 as keys. Return the keys that are seen."""
+    write("q.nc", np.arange(3), "days since 2024-01-03")
+    write("k.nc", np.arange(6), "days since 2024-01-01")
+    return np.eye(6)[2:5]
+
+
+def seen_keys(**arguments):
+    return cqsa.attention(np.zeros((3, 1)), np.zeros((6, 1)), np.eye(6), **arguments)
+
+
+def test_ids_of_queries_and_keys_count_from_one_origin(caplog):
+    expected = write_days()
+    with h5py.File("q.nc") as file, netCDF4.Dataset("q.nc") as dataset:
+        for query_ids in ("q.nc:/time", "[q].nc:/time", cqsa.open("q.nc:/time"), file["time"], dataset["time"]):
+            assert_close(seen_keys(mask=cqsa.segments(query_ids, "k.nc:/time")), expected)
     assert not caplog.text
-    cqsa.segments("month-[23].nc:/time", cqsa.open(TIME))
-    [warning] = caplog.messages
-    assert "equal ids are different times" in warning
-    with h5py.File("month-1.nc") as file:
-        cqsa.segments(file["time"], "month-2.nc:/time")
-    assert len(caplog.messages) == 2
+
+
+@pytest.mark.parametrize("units", ["hours since 2024-01-03", "days since 2024-01-03 12:00", "days since 2024-01-03"])
+def test_ids_that_cannot_be_shifted_are_refused_with_advice_that_works(units):
+    write_days()
+    write("q.nc", [0, 24, 48] if "hours" in units else [0, 1, 2], units)
+    # The attributes of a DataArray may be left over from arithmetic, so it is not shifted.
+    query_ids = xr.load_dataset("q.nc", decode_times=False).time if units == "days since 2024-01-03" else "q.nc:/time"
+    with pytest.raises(ArgumentError, match=r"^key_ids: it has the unit .*astype\('datetime64\[ns\]'\)\.astype\(int\)"):
+        cqsa.segments(query_ids, "k.nc:/time")
+    times = [xr.load_dataset(name).time.values for name in ("q.nc", "k.nc")]
+    mask = cqsa.segments(*(values.astype("datetime64[ns]").astype(int) for values in times))
+    if "12:00" not in units:
+        assert_close(seen_keys(mask=mask), np.eye(6)[2:5])
+
+
+COMPARISONS = {
+    "equal": lambda a, b: a == b,
+    "window": lambda a, b: abs(a - b) <= 2,
+    "limits": lambda a, b: (b >= a - 2) & (b <= a + 2),
+    "weeks": lambda a, b: a // 7 == b // 7,
+    "clipped": lambda a, b: np.maximum(a - 1, 0) <= b,
+}
+
+
+@pytest.mark.parametrize("name", COMPARISONS)
+def test_a_function_may_not_compare_tables_of_other_origins(name):
+    write_days()
+    compare = COMPARISONS[name]
+
+    def arguments(query_times, key_times):
+        a = cqsa.table(query_times)
+        b = cqsa.table(key_times)
+        yield {"mask": lambda query, key: compare(a[query], b[key])}
+        yield {"score": lambda product, query, key: np.where(compare(a[query], b[key]), product, -np.inf)}
+
+    # A call with the same numbers is cached first.
+    for plain, dated in zip(arguments(np.arange(3), np.arange(6)), arguments("q.nc:/time", "k.nc:/time"), strict=True):
+        seen_keys(**plain)
+        with pytest.raises(ArgumentError, match=r"tables of times in .* \(times.values - origin\)"):
+            seen_keys(**dated)
+    origin = np.datetime64("2024-01-01")
+    days = [(xr.load_dataset(file).time.values - origin) / np.timedelta64(1, "D") for file in ("q.nc", "k.nc")]
+    for advised in arguments(*days):
+        assert_close(seen_keys(**advised), seen_keys(mask=compare(np.arange(2, 5)[:, None], np.arange(6))))
+
+
+def test_a_function_may_allow_for_the_units_of_its_tables():
+    expected = write_days()
+    write("hours.nc", [48, 72, 96], "hours since 2024-1-1 00:00")
+    write("same.nc", [2, 3, 4], "day since 2024-1-1 00:00")
+    days, hours, same, keys = (cqsa.table(f"{name}.nc:/time") for name in ("q", "hours", "same", "k"))
+    for condition in (
+        lambda query, key: days[query] + 2 == keys[key],
+        lambda query, key: abs(keys[key] - days[query] - 2) < 1,
+        lambda query, key: hours[query] == 24 * keys[key],
+        lambda query, key: hours[query] // 24 == keys[key],
+        lambda query, key: same[query] == keys[key],
+        lambda query, key: (days[query] >= 0) & (keys[key] >= 0) & (key == query + 2),
+    ):
+        assert_close(seen_keys(mask=condition), expected)
+    with pytest.raises(ArgumentError, match="tables of times"):
+        cqsa.visible(lambda query, key: hours[query] == keys[key])
 
 
 def test_ids_in_a_raw_file_have_no_unit():
