@@ -9,7 +9,6 @@ from typing import Any
 
 from ..durable import KnownInput, describe_inputs
 from ..engine import Inputs
-from ..storage import Check, never_stop
 from ..system.json_text import Encoded, json_text
 from ..version import __version__
 from .request import Job
@@ -24,11 +23,11 @@ def input_paths(inputs: Inputs) -> list[str]:
     return [path for path in dict.fromkeys(paths) if path is not None]
 
 
-def known_inputs(job: Job, check: Check = never_stop) -> dict[str, KnownInput]:
-    """Return the records by which the inputs are recognized later. ``check`` may raise to stop long reads."""
+def known_inputs(job: Job) -> dict[str, KnownInput]:
+    """Return the records by which the inputs are recognized later."""
     request = job.request
     full = request.options.check_inputs == "full"
-    return describe_inputs(job.inputs, os.fspath(request.out), given=request.arrays, full=full, check=check)
+    return describe_inputs(job.inputs, os.fspath(request.out), given=request.arrays, full=full)
 
 
 def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, object]:

@@ -8,7 +8,7 @@ from .opening import require_job, stored_request
 from .provenance.finder import Depth, Finder
 from .provenance.finished import read_call
 from .provenance.inputs import KnownInput, describe_inputs, named_inputs, read_inputs
-from .provenance.unused_places import warn_of_unused_places, warn_of_unused_places_in_output
+from .provenance.unused_places import refuse_unused_places, refuse_unused_places_in_output
 from .provenance.watch import InputWatch
 from .records.folder import JobFolder, Listing
 from .records.job_record import JobRecord
@@ -19,3 +19,5 @@ from .status import JobStatus, finished_status, require_finished, status
 from .workers.free_lanes import Ended
 from .workers.stop import Stop, stopped_by
 from .workers.together import run_together
+
+warn_of_unused_places_in_output = refuse_unused_places_in_output

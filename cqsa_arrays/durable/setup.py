@@ -53,6 +53,11 @@ class Share:
     finishes: bool = True
     has_siblings: bool = False
 
+    @property
+    def is_of_worker(self) -> bool:
+        """Whether it is a lane or another task of a job that some other call has begun or resumed."""
+        return self not in (Share(), BEGIN)
+
 
 # Begin the job if necessary, and compute nothing.
 BEGIN = Share(most_lanes=0, finishes=False)

@@ -19,8 +19,8 @@ from ..durable import (
     named_inputs,
     read_call,
     read_inputs,
+    refuse_unused_places,
     require_finished,
-    warn_of_unused_places,
 )
 from ..durable.provenance.finished import written_time_ns
 from ..durable.records.job_record import stored_locking
@@ -41,7 +41,7 @@ from ..system.errors import ArgumentError
 from ..system.lost_threads import warns_of_lost_threads
 from ..system.untraced import untraced
 from ..system.wording import Call, Phrase
-from .changed_inputs import warn_of_edited_inputs, with_input_note
+from .changed_inputs import refuse_edited_inputs, with_input_note
 from .checks import Computation, RowChoice, StoredArrays, sampled
 from .chosen_heads import with_true_heads
 from .coordinates import all_coordinates, check_coordinates
@@ -108,13 +108,13 @@ def verify(
         of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`), and
         also the coordinates that the output has copied, if that call had "full" too. If the rows fail, stored hashes
         are compared in any case, and the report first names any input that differs or is newer than the output.
-        If they pass, only the inputs that are newer than the output are hashed, and a difference logs a warning.
+        If they pass, the inputs that are newer than the output are hashed, and a difference raises StorageError.
     q, k, v, bias : str or DiskArray, optional
         For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
         looked for first at its old location relative to the output, and then at the path that was originally given.
     mask : str, DiskArray or list of them, optional
         For an output file, the new locations of the mask's arrays, in the order in which they were combined. Masks are
-        not compared. A mask or a bias that the call did not have is ignored, with a warning.
+        not compared. A mask or a bias that the call did not have is refused.
     inputs : mapping, optional
         For an output file, the new locations of other inputs, by name, such as ``{"grad_output": "new.h5:/grad"}``.
     progress : bool, optional
@@ -175,14 +175,14 @@ def verify(
     path = os.fsdecode(path)
     warn_of_unfinished_replacement(path)
     call = opened_inputs(path, locking, named, "full" if is_full else "sampled")
-    warn_of_unused_places(path, named, call.inputs, call.attention)
+    refuse_unused_places(path, named, call.inputs, call.attention)
     if is_stored_result:
         check_written_by_call(results, call.output_names())
     report = verify_call(
         call, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, with_coordinates=is_full
     )
     if report.passed and not is_full:  # a full check has compared the hashes already
-        warn_of_edited_inputs(call.inputs, call.arrays, path, written_time_ns(path))
+        refuse_edited_inputs(call.inputs, call.arrays, path, written_time_ns(path))
     return report
 
 

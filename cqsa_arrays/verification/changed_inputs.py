@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -15,13 +14,11 @@ from ..storage import DiskArray
 from ..storage.grids.patches import cells_of
 from ..storage.inputs import MASKS
 from ..storage.integrity.file_state import state_at
-from ..system.errors import CqsaError
+from ..system.errors import CqsaError, StorageError
 from .attention_partial import PartialReport
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
 from .tolerance import Report
-
-logger = logging.getLogger("cqsa_arrays")
 
 AnyReport = TypeVar("AnyReport", bound=Report)
 _HAS_CHANGED = "an input has changed"
@@ -75,30 +72,30 @@ def with_input_note(
     return replace(report, input_note=note)
 
 
-def warn_of_edited_inputs(
-    records: Mapping[str, KnownInput], arrays: Mapping[str, Any], result: str, written_ns: int
+def refuse_edited_inputs(
+    records: Mapping[str, KnownInput], arrays: Mapping[str, Any], result: str, written_ns: int | None
 ) -> None:
-    """Warn of the ``arrays`` that are newer than ``result``, and no longer have their recorded hash.
+    """Raise StorageError if one of the ``arrays`` is newer than ``result``, and no longer has its recorded hash.
 
-    An edit of a few rows changes few results, so a sample may pass. Other inputs are not read.
+    An edit of a few rows changes few results, so a sample may pass. Older inputs are not read, unless ``written_ns``
+    is None.
     """
     changed = []
     described: dict[object, KnownInput] = {}
     for name, record in records.items():
         array = cells_of(arrays[name])
-        with suppress(CqsaError, OSError, MemoryError):  # the rows have been checked, and keep their verdict
-            if record.full is None or _modified_time_ns(array) <= written_ns:
-                continue
-            key = array.stored, record.patches is None
-            if key not in described:
-                described[key] = _describe(name, record, array)
-            if described[key].full != record.full:
-                changed.append(_label(name, record, described[key], array))
+        if record.full is None or (written_ns is not None and _changed_time_ns(array) < written_ns):
+            continue
+        key = array.stored, record.patches is None
+        if key not in described:
+            described[key] = _describe(name, record, array)
+        if described[key].full != record.full:
+            changed.append(_label(name, record, described[key], array))
     if changed:
-        logger.warning(
-            "%s, and has another hash than %s records: %s. The checked rows pass, but others may be out of date."
-            " Compute the result again", _HAS_CHANGED, result, ", ".join(changed),
-        )  # fmt: skip
+        raise StorageError(
+            f"{_HAS_CHANGED}, and has another hash than {result} records: {', '.join(changed)}. The checked rows pass,"
+            " but others may be out of date. Compute the result again, or restore the input."
+        )
 
 
 def names_changed_input(report: Report) -> bool:
@@ -112,8 +109,10 @@ def _label(name: str, record: KnownInput, now: KnownInput, array: DiskArray) -> 
     return f"{'mask' if name in MASKS else name} ({place})"
 
 
-def _modified_time_ns(array: DiskArray) -> int:
-    return max(state_at(path).mtime_ns for path in array.stored.paths)
+def _changed_time_ns(array: DiskArray) -> int:
+    """Return when a file of ``array`` last changed. One that is moved into place keeps its modification time."""
+    states = map(state_at, array.stored.paths)
+    return max(max(state.mtime_ns, state.ctime_ns) for state in states)
 
 
 def _describe(name: str, record: KnownInput, array: DiskArray) -> KnownInput:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ...durable import Ended, JobFolder, JobStatus, Share, Stop, warn_of_unused_places_in_output
+from ...durable import Ended, JobFolder, JobStatus, Share, Stop, refuse_unused_places_in_output
 from ...durable.ending import remove_ended_passes, remove_remains
 from ...durable.records.call_record import is_unfinished
 from ...durable.status import call_status
@@ -155,7 +155,7 @@ def resume(
             if finished(path) is None:  # otherwise another process has finished it
                 raise
     else:
-        warn_of_unused_places_in_output(path, new_places)
+        refuse_unused_places_in_output(path, new_places)
     return results_in(path)
 
 
@@ -250,14 +250,16 @@ def take_lane(
     """Compute ``share`` of the job that writes ``out``. See ``work_on``."""
     if finished(out) is None:
         try:
-            request = resumed(out, device=device, memory=memory, options=options, named=named, moves=False)
+            request = resumed(
+                out, device=device, memory=memory, options=options, named=named, moves=False, is_lane=True
+            )
             ended, _ = work_on(request, share, stop, explains_nan=explains_nan)
             return ended
         except (ArgumentError, StorageError):
             if finished(out) is None:  # otherwise another process has finished it
                 raise
     else:
-        warn_of_unused_places_in_output(out, named or {})
+        refuse_unused_places_in_output(out, named or {})
     return Ended(NO_WORK)
 
 

@@ -12,17 +12,19 @@ from typing import Any
 
 from ... import durable
 from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
-from ...durable.provenance.inputs import read_known_inputs
+from ...durable.provenance.inputs import KnownInput, read_known_inputs
+from ...durable.provenance.job_inputs import describe_job_inputs
 from ...durable.records.call_record import PassesRecord, is_unfinished
 from ...durable.setup import BEGIN
 from ...durable.status import needs_its_call
 from ...durable.temporary import remove_abandoned
-from ...engine import Progress, RunReport, make_ready, progress_of_call
+from ...engine import Inputs, Progress, RunReport, make_ready, progress_of_call
 from ...engine.nan_sink import NanNote
 from ...planner import Plan
 from ...planner.reduction import Reduction
 from ...scoring.attention import Attention
 from ...storage import target_of
+from ...storage.inputs import PAIRS
 from ...system.devices import Gpu, gpus
 from ...system.disks import absolute_path
 from ...system.errors import (
@@ -41,12 +43,12 @@ from ..calibration import learn
 from ..earlier_masks import is_other_form
 from ..netcdf_caches import fit_netcdf_caches, kept_cache_bytes
 from ..options import Options
-from ..origins import input_paths, known_inputs, output_attributes
+from ..origins import input_paths, output_attributes
 from ..output_coordinates import file_coordinates
 from ..output_dimensions import file_outputs
 from ..plans import adopted_plan, smaller_plan
 from ..prepare import copy_lazy_grids, wait_for_inputs
-from ..request import Job, Request
+from ..request import Job, Request, unfinished_call
 from ..skipping import skipping
 
 # Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
@@ -54,6 +56,8 @@ JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes"
 
 # A message names at most this many other processes that work on a job.
 MAX_PROCESSES_NAMED = 4
+
+ALL_LANES = Share()
 
 CTRL_C = {int(signal.SIGINT): StopReason.INTERRUPTED}
 
@@ -85,7 +89,7 @@ def run_share(
         wait_for_inputs(job)
         with stopped_by(stop.signals, stop):
             copy_lazy_grids(job, stop.check)
-            setup = replace(setup_of(job, stop, call), share=share, hash_limit_s=hash_limit_s(share, stop), note=note)
+            setup = replace(setup_of(job, stop, call, share), hash_limit_s=hash_limit_s(share, stop), note=note)
             if len(job.gpus) < 2:
                 ended = durable.run_durable(setup, stop)
             else:  # each GPU works on the job in its own thread, like a worker
@@ -166,7 +170,32 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     return OutputSpec(outputs, layout, attributes, inputs, cache(partial(file_coordinates, job, outputs)))
 
 
-def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
+def watch_of(job: Job, inputs: Inputs, given: Mapping[str, Any], share: Share, stop: Stop) -> InputWatch:
+    """Return the watch of the ``inputs`` that the caller has ``given``, for a process that joins a job or a call."""
+    request = job.request
+    trusted: dict[str, KnownInput] = {}
+    if share.is_of_worker and not inputs.named.keys().isdisjoint(PAIRS):
+        record = unfinished_call(request)
+        if record is not None:
+            trusted = read_known_inputs(record.inputs, os.fspath(request.out), record.request)
+    return _watch(job, inputs, given, stop, trusted, trusts_times=share.is_of_worker)
+
+
+def _watch(
+    job: Job, inputs: Inputs, given: Mapping[str, Any], stop: Stop, trusted: Mapping[str, KnownInput], *,
+    trusts_times: bool,
+) -> InputWatch:  # fmt: skip
+    request = job.request
+    is_full = request.options.check_inputs == "full"
+    out = os.fspath(request.out)
+    known = describe_job_inputs(inputs, out, given=given, full=is_full, check=stop.check, trusted=trusted)
+    return InputWatch(
+        inputs, known, locking=request.locking, interrupted=stop.check, progress=request.options.progress,
+        began=job.began, derived=job.plan.problem.reduction.derived_names, trusts_times=trusts_times,
+    )  # fmt: skip
+
+
+def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None, share: Share = ALL_LANES) -> Setup:
     """Return the job as the durable engine expects it, with records of its inputs as they are now.
 
     ``call`` is the record of the whole call, if the job is one of several passes.
@@ -174,16 +203,16 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     request = job.request
     options = request.options
     problem = job.plan.problem
-    # The watch compares the inputs with these records later, to notice changes.
-    watch = InputWatch(
-        job.inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check,
-        progress=options.progress, began=job.began, derived=problem.reduction.derived_names,
-    )  # fmt: skip
     call_inputs = {}
     if call:  # every pass must read the data that the call began with, and names its inputs as the call did
         recorded_inputs = read_known_inputs(call.inputs, call.out, call.request)
-        call_inputs = {name: known for name, known in recorded_inputs.items() if name in watch.known}
-        watch.require_same(call_inputs, call.out, trusts_memory=True)  # compared when this process joined the call
+        call_inputs = {name: known for name, known in recorded_inputs.items() if name in job.inputs.named}
+        # The hashes were compared when this process joined the call.
+        watch = _watch(job, job.inputs, request.arrays, stop, call_inputs, trusts_times=True)
+        watch.require_same(call_inputs, call.out, trusts_memory=True)
+        watch.require_same_times(call_inputs, call.out)
+    else:
+        watch = watch_of(job, job.inputs, request.arrays, share, stop)
     attributes = output_attributes(job, watch.known | call_inputs)
 
     def progress(done_pairs: int) -> Progress:
@@ -206,6 +235,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
         smaller=partial(smaller_plan, options=options, gpu=job.gpu),
         progress=progress,
         lanes=options.lanes,
+        share=share,
         call=call,
         has_fixed_interval=options.checkpoint is not None,
         held_values_hash=request.held_values_hash,
@@ -245,6 +275,7 @@ def resumed(
     named: Mapping[str, Any] | None = None,
     depth: Depth = "sampled",
     moves: bool | None = None,
+    is_lane: bool = False,
 ) -> Request:
     """Return the request that continues the unfinished job of ``out``, from the record of the job.
 
@@ -252,7 +283,7 @@ def resumed(
     it is set. ``named`` gives new places of inputs. The others are looked for at their old place relative to the
     output, then at the path that was given. ``depth`` is how thoroughly they are compared here; the run itself compares
     them as ``options.check_inputs`` says. ``moves`` lets the job move to ``device``; by default it may if a device is
-    given.
+    given. A run that ``is_lane`` does not hash a long mask or bias whose times are as recorded.
 
     Raises ArgumentError if there is no such job, or if its inputs were not files. Raises StorageError if an input is
     missing or has changed, or if the record or the states of the job are damaged or missing.
@@ -273,10 +304,10 @@ def resumed(
         locking = stored["options"].get("locking") if options.locking is None else options.locking
         options = replace(options, durable=True, overwrite=overwrite, restart=False, locking=locking)
         options = _with_stored_options(options, stored["options"])
-        finder = Finder(out, "resume", locking, depth, scratch_directory(options, out))
+        finder = Finder(out, "resume", locking, depth, scratch_directory(options, out), trusts_times=is_lane)
         arrays = {name: finder.find(name, record, new_places.get(name)) for name, record in stored_inputs.items()}
         attention = Attention.from_dict(stored)
-        durable.warn_of_unused_places(out, named or {}, stored_inputs, attention)
+        durable.refuse_unused_places(out, named or {}, stored_inputs, attention)
         keeps_budget = memory is None and not moves and is_same_kind
         request = Request(
             reduction=Reduction.from_dict(stored),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
+from ...storage.source import Source
 from .inputs import Hints, KnownInput
 
 # For each array and hash, the inode and times with which the array last had that hash.
@@ -23,6 +24,11 @@ def note_compared(known: KnownInput) -> None:
 def was_compared(known: KnownInput, full: str) -> bool:
     """Whether the input ``known`` was found to have the hash ``full``, and has had the same inode and times since."""
     return known.hints is not None and _HINTS.get(_key(known, full)) == known.hints
+
+
+def times_show_writes(source: Source) -> bool:
+    """False for a copy-on-write map, and for a map or dataset that is open for writing."""
+    return not source.is_writable and getattr(source, "is_shared", True)
 
 
 def _key(known: KnownInput, full: str | None) -> Hashable:

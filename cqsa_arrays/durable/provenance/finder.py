@@ -29,6 +29,7 @@ from ..records.call_record import unfinished_passes
 from ..records.folder import JobFolder
 from .earlier_columns import broadcast_column
 from .inputs import KnownInput, describe_input, differences, differences_text, naming_argument
+from .job_inputs import untouched_vector
 from .watch import other_input_error, samples_only_error
 
 logger = logging.getLogger("cqsa_arrays")
@@ -46,6 +47,7 @@ class Finder:
     locking: Locking
     depth: Depth
     scratch: str | None = None  # the folder for the temporary files of hashes
+    trusts_times: bool = False  # see ``untouched_vector``
     # The parts and grids that were found. Several inputs are often the same, and take long to open or to hash.
     _found: dict[object, DiskArray] = field(default_factory=dict, compare=False)
 
@@ -236,6 +238,8 @@ class Finder:
         if self.depth == "structure":
             return []
         with closing(stored.open_source(array)) as opened:
+            if self.trusts_times and untouched_vector(name, opened, stored):
+                return []
             opened.use_scratch(self.scratch)
             source = broadcast_column(name, opened, stored) or opened
             different = differences(stored, replace(describe_input(source), patches=stored.patches))

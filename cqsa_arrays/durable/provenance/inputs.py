@@ -3,8 +3,8 @@
 Two inputs are the same if their layout, shape, type, file size and hashes agree; paths and times do not matter. The
 sampled hash (``storage.integrity.content``) is always recorded. It detects changes of the file size and of sampled
 blocks only. The full hash detects any change. It is recorded on request, and by a new job if that is cheap
-(``hash_cost``). Inode and times only tell when to compute hashes again. An input in parts has a size and hashes for
-each of them.
+(``hash_cost``). Inode and times tell when to compute hashes again; only a job without a full hash relies on them
+(``job_inputs``). An input in parts has a size and hashes for each of them.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from ...storage.grids.geometry import PatchGeometry
 from ...storage.grids.patches import ARRAY
 from ...storage.grids.source import geometry_of, patches_in
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
+from ...storage.integrity.file_times import FileTime
 from ...storage.layout import MAX_FILE_RANK, NO_LAYOUT
 from ...storage.libraries.sliced import SlicedSource
 from ...storage.opening.references import parse_reference
@@ -119,6 +120,8 @@ class KnownInput:
     ``spread`` is the hash of further samples, which only some shapes of a single array have. ``quirks`` are those
     that the record has marks for: the input belongs to a call that an earlier release began.
 
+    A job without the full hash keeps the ``times`` of all files behind the input, also behind another library's array.
+
     If the input is ``patches``, all other fields describe their array; see ``storage.boxes.records``.
     """
 
@@ -140,6 +143,7 @@ class KnownInput:
     patches: PatchGeometry | None = None
     quirks: Quirks = NO_QUIRKS
     automatic: bool = False
+    times: tuple[FileTime, ...] = ()
 
     @property
     def has_full_check(self) -> bool:
@@ -196,7 +200,15 @@ class KnownInput:
     def record(self) -> dict[str, object]:
         """The fields that a job's record stores, for JSON and ``read_inputs``."""
         path = {} if self.path is None else {"path": self.path}
-        return self.attributes | path | (asdict(self.hints) if self.hints else {})
+        return self.attributes | path | self.time_fields
+
+    @property
+    def time_fields(self) -> dict[str, object]:
+        """The fields of ``record`` that have the inodes and times of its files."""
+        fields: dict[str, object] = asdict(self.hints) if self.hints else {}
+        if self.times and self.full is None:
+            fields["times"] = [list(file) for file in self.times]
+        return fields
 
 
 def differences(stored: KnownInput, now: KnownInput) -> list[str]:
@@ -511,8 +523,15 @@ class _InputFields(Fields):
             parts=self._parts() if "parts" in stored else (),
             spread=self.text("spread", _HASH) if "spread" in stored and "parts" not in stored else None,
             patches=PatchGeometry.from_dict(stored["patches"]) if "patches" in stored else None,
+            times=tuple(map(self._file_time, self.checked("times", (list,)))) if "times" in stored else (),
             **places,
         )
+
+    def _file_time(self, row: object) -> FileTime:
+        match row:
+            case [str(path), int(inode), int(mtime_ns)]:
+                return FileTime(path, inode, mtime_ns)
+        raise self.wrong("times")
 
     def _parts(self) -> tuple[KnownPart, ...]:
         parts = tuple(map(self._part, self.checked("parts", (list,), len)))

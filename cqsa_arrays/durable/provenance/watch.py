@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing
@@ -15,11 +14,13 @@ from ...planner import Plan
 from ...storage import Locking, dataset_in, is_cheaper_to_sample, place_of
 from ...storage.integrity.byte_samples import own_bytes
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
-from ...storage.integrity.file_state import ZARR_METADATA, Change, FileState, warn_of_doubt, with_samples
+from ...storage.integrity.file_state import ZARR_METADATA, Change, FileState, with_samples
+from ...storage.integrity.file_times import FileTime, file_times, folder_or_file, modified_files, restoring_command
 from ...storage.source import Source
 from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.units import counted
 from ...system.wording import Call, Choice, Phrase
-from .compared import note_compared, was_compared
+from .compared import note_compared, times_show_writes, was_compared
 from .hash_cost import cheap_to_hash
 from .hash_progress import hash_with_bar
 from .inputs import (
@@ -32,8 +33,7 @@ from .inputs import (
     part_files,
     with_full_hashes,
 )
-
-logger = logging.getLogger("cqsa_arrays")
+from .job_inputs import modified_since
 
 
 class InputWatch:
@@ -42,25 +42,25 @@ class InputWatch:
     A check usually reads only the state of each file. ``file_state`` has the rule for when hashes are computed again.
     ``interrupted`` is called during long reads, and may raise an error to stop. Hashes before the run show a bar as the
     ``progress`` of the call says, which ``began`` at that ``time.monotonic()``. The ``derived`` inputs are results of
-    earlier passes.
+    earlier passes. A run that ``trusts_times`` compares a stored full hash only if a time has changed.
     """
 
     def __init__(
         self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop,
         progress: bool | None = False, began: float | None = None, derived: Collection[str] = (),
+        trusts_times: bool = False,
     ) -> None:  # fmt: skip
         self._inputs = inputs.named
         self._sources = {name: source.innermost for name, source in inputs.named.items()}
         self.known = dict(known)
         self.locking = locking
         self._derived = derived
+        self._trusts_times = trusts_times
         self._interrupted = interrupted
         self._open_bar = partial(ShareBar, "hash inputs", progress, began=began, stays=False)
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
         self._inodes: dict[str, int] = {}
         self._states: dict[str, FileState] = {}
-        self._has_warned = False
-        self._has_warned_of_modified = False
         for name, record in known.items():
             self._expect_parts(name)
             if record.hints is not None and part_files(self._sources[name]) is None:
@@ -81,8 +81,8 @@ class InputWatch:
         """Check that the inputs match those ``stored`` in the record of the unfinished job of ``out``.
 
         Raises StorageError if one differs, ArgumentError if a full check was requested but only samples are recorded.
-        Stored full hashes are compared if a file was touched or replaced, and are used for later checks, too. They are
-        always compared if no times would show a write, unless this call has done so before and ``trusts_memory``.
+        Stored full hashes are compared once, and are used for later checks, too. A run that ``trusts_times`` leaves out
+        untouched files, and with ``trusts_memory`` also the inputs whose times would show no write.
         """
         in_doubt = []
         for name, before in stored.items():
@@ -92,8 +92,9 @@ class InputWatch:
             self._require_equal(name, before, now, out)
             if before.full is None or now.full is not None:
                 continue
-            is_untouched = before.hints == now.hints or was_compared(now, before.full)
-            if not (is_untouched and (trusts_memory or self._times_show_writes(name))):
+            has_same_times = before.hints == now.hints and not modified_files(before.times, now.times)
+            is_untouched = has_same_times or was_compared(now, before.full)
+            if not (self._trusts_times and is_untouched and (trusts_memory or self._times_show_writes(name))):
                 in_doubt.append(name)
         for name, hashed in self._with_full_hashes(in_doubt).items():
             self._require_equal(name, stored[name], hashed, out)
@@ -129,25 +130,30 @@ class InputWatch:
 
     def _times_show_writes(self, name: str) -> bool:
         """False for an array in memory, a copy-on-write map, and a map or dataset that is open for writing."""
-        source = self._sources[name]
-        if self.known[name].hints is None or source.is_writable:
-            return False
-        return getattr(source, "is_shared", True)
+        return self.known[name].hints is not None and times_show_writes(self._sources[name])
 
-    def warn_of_modified(self, stored: Mapping[str, KnownInput], out: str) -> None:
-        """Warn, once, of files that were modified since the job of ``out`` ``stored`` them without a full hash."""
-        labels = []
-        for name, before in stored.items():
-            hints = self.known[name].hints
-            if before.full is None and before.hints and hints and before.hints.mtime_ns != hints.mtime_ns:
-                labels.append(f"{name} ({self._label(name)})")
-        if labels and not self._has_warned_of_modified:
-            self._has_warned_of_modified = True
-            logger.warning(
-                "%s: the modification time has changed since the job of %s began. The job has recorded only samples,"
-                " which agree, so it goes on. If the data were edited, start over: the result would mix old and new.",
-                ", ".join(labels), out,
-            )  # fmt: skip
+    def require_same_times(self, stored: Mapping[str, KnownInput], out: str) -> None:
+        """Raise StorageError if a file was modified since the job of ``out`` ``stored`` it without a full hash."""
+        unhashed = {name: before for name, before in stored.items() if before.full is None}
+        modified = {name: modified_since(before, self.known[name]) for name, before in unhashed.items()}
+        self._refuse_modified(modified, f"since the job of {out} began")
+
+    warn_of_modified = require_same_times
+
+    def _refuse_modified(self, modified: Mapping[str, list[FileTime]], when: str) -> None:
+        """Raise StorageError if any input has ``modified`` files, which are given with their earlier times."""
+        names = [name for name, files in modified.items() if files]
+        if not names:
+            return
+        files = list(dict.fromkeys(file for name in names for file in modified[name]))
+        others = f" and {counted(len(files) - 1, 'other file')}" if len(files) > 1 else ""
+        is_writable = any(self._sources[name].is_writable for name in names)
+        raise StorageError(
+            f"{', '.join(names)}: the modification time of {folder_or_file(files[0].path)}{others} has changed {when}."
+            " The job has recorded only samples, so its result could mix old and new data. Start over with ",
+            Choice("restart", True, rare=True), ". Or, if the data are the same, ",
+            "open the file read-only and " if is_writable else "", f"set the time back: {restoring_command(files)}",
+        )  # fmt: skip
 
     def require_same_parts(self, stored: Mapping[str, KnownInput], out: str) -> None:
         """Raise StorageError if an input has other parts than the job began with. They would explain another shape."""
@@ -174,6 +180,7 @@ class InputWatch:
 
     def check(self) -> None:
         """Raise StorageError if a file is gone, or its content has changed since the run began."""
+        self._check_times([name for name in self.known if not self._has_many_chunks(name)])
         verified: set[object] = set()  # several inputs may be the same dataset, which is hashed once
         hints_of = cache(Hints.of)
         for name, known in self.known.items():
@@ -195,6 +202,8 @@ class InputWatch:
             change = state.change_since(self._states[name])
             if change is Change.CERTAIN:
                 raise _changed_error(name, path)
+            if change is Change.POSSIBLE and known.full is None and not resamples:
+                raise _changed_error(name, path)
             if change is Change.NONE and not resamples:
                 continue
             content_key = (path, identity.get("dataset"), known.layout, known.transposed, known.sample)
@@ -207,13 +216,39 @@ class InputWatch:
                 self.known[name] = replace(known, hints=hints)
                 if known.full is not None and self._times_show_writes(name):
                     note_compared(self.known[name])
-                if not (known.full or state.is_fully_sampled or self._has_warned):
-                    self._has_warned = True
-                    warn_of_doubt(path, change)
+
+    def _check_times(self, names: Iterable[str]) -> None:
+        """Raise StorageError if a file was modified during the run, unless its input still has its full hash."""
+        times_of = cache(file_times)
+        unhashed = {}
+        touched = {}
+        for name in names:
+            known = self.known[name]
+            if name in self._derived or (known.full is not None and known.hints is not None):
+                continue  # ``check`` compares the hash
+            times = times_of(tuple(file.path for file in known.times))
+            modified = modified_files(known.times, times)
+            if known.full is None:
+                unhashed[name] = modified
+            elif modified:
+                touched[name] = replace(known, times=times)
+        self._refuse_modified(unhashed, "during the job")
+        for name, hashed in with_full_hashes(touched, self._sources, self._interrupted).items():
+            if hashed.full != self.known[name].full:
+                raise _changed_error(name, self._label(name))
+            self.known[name] = hashed
+
+    def _has_many_chunks(self, name: str) -> bool:
+        """Whether the input may be in too many files to list them at every commit."""
+        known = self.known[name]
+        if known.hints is not None:
+            return self._resamples(name)
+        return known.full is None and any(os.path.isdir(file.path) for file in known.times)
 
     def check_at_end(self) -> None:
-        """Like ``check``, and compare the full hash of any input that commits only sample, if a file of it is newer."""
+        """Like ``check``, and compare the times or the full hash of any input whose chunks no commit lists."""
         self.check()
+        self._check_times(filter(self._has_many_chunks, self.known))
         paths = {}
         for name, known in self.known.items():
             if name in self._inodes and known.full is not None and self._resamples(name):

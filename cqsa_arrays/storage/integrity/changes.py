@@ -22,16 +22,16 @@ from ..libraries.views import viewed_dataset
 from ..metadata.conventions import library_of
 from ..parts.sources import PartsInput
 from ..source import Source
-from ..stored_array import StoredArray
+from ..stored_array import VIRTUAL, StoredArray
 from .byte_samples import own_bytes
 from .content import sampled_hash
 from .file_state import (
     ZARR_METADATA,
     Change,
     FileState,
+    note_new_metadata,
     state_at,
     state_of_open_file,
-    warn_of_doubt,
     with_part_samples,
 )
 
@@ -53,7 +53,6 @@ class ChangeWatch:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self._descriptors: dict[str, int] = {}
-        self._has_warned = False
         self._samples: dict[str, str] = {}
         self._watched_parts: dict[int, object] = {}
         # Checks of files have a string as their key; checks of samples have (name, path).
@@ -102,9 +101,8 @@ class ChangeWatch:
                 change = state_now().change_since(before)
             except OSError:  # it was removed
                 return False
-            if change is Change.METADATA and not (before.is_fully_sampled or self._has_warned):
-                self._has_warned = True
-                warn_of_doubt(path, change)
+            if change is Change.METADATA and not before.is_fully_sampled:
+                note_new_metadata(path)
             return change < Change.POSSIBLE
 
         self._checks[key] = _Check(name, path, is_unchanged)
@@ -156,6 +154,17 @@ class ChangeWatch:
             self._checks[name, path] = _Check(name, path, lambda: sampled_hash(source) == samples[content])
         if self._samples.setdefault(name, samples[content]) != samples[content]:
             raise _changed_error(name, path)
+
+
+def files_behind(source: Source) -> tuple[str, ...]:
+    """Return the local files and folders that hold the elements of ``source``, as far as they can be traced."""
+    if isinstance(source, PartsInput):
+        paths = [file.path for file in source.files.array.files if file.kind != VIRTUAL]
+    elif "path" in source.identity:
+        paths = [str(source.identity["path"])]
+    else:
+        paths = [absolute_path(path) for path in _files_of(getattr(source, "array", None))]
+    return tuple(dict.fromkeys(paths))
 
 
 def _may_be_open_for_writing(source: Source) -> bool:

@@ -1,9 +1,8 @@
 """The rule by which calls and jobs decide whether the file of an input has changed while it was read.
 
 Another size, or other sampled bytes of the elements, prove a change. Other samples of a whole file, or another
-modification time, make one possible: a job then compares the hashes that it has recorded, and any other call, which has
-none, is refused. The change time and the inode prove nothing, because backup programs move them. Where samples alone
-cannot rule out a write, the work goes on with a warning.
+modification time, make one possible: a job then compares its full hash, and any job or call that has none is refused.
+The change time and the inode prove nothing, because backup programs move them.
 """
 
 from __future__ import annotations
@@ -98,15 +97,11 @@ def with_part_samples(state: FileState, part: StoredArray, files: int) -> FileSt
     return with_samples(state, part.path, Range(part.offset, part.offset + part.nbytes), files)
 
 
+def note_new_metadata(path: str) -> None:
+    """Log that a file has another change time or inode, and that no full hash rules out a write."""
+    logger.info("%s: its metadata changed during the call, but its modification time and sampled bytes did not", path)
+
+
 def warn_of_doubt(path: str, change: Change) -> None:
-    """Warn that a file has other times, and that only samples speak against a write."""
-    if change is Change.METADATA:
-        logger.warning(
-            "%s: its metadata changed during the call. Its modification time and sampled bytes did not, so the"
-            " result is kept. If a program has written to it and set the time back, repeat the call.", path,
-        )  # fmt: skip
-    else:
-        logger.warning(
-            "%s: its modification time changed during the job. Its samples did not, so the job goes on. If a program"
-            " has written to it, start over.", path,
-        )  # fmt: skip
+    """See ``note_new_metadata``."""
+    note_new_metadata(path)

@@ -1,0 +1,83 @@
+"""Describe the inputs of a run of a durable job. Unlike an output, a job also keeps the times of their files."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache
+
+from ...engine import Inputs
+from ...storage import TokenSource
+from ...storage.inputs import PAIRS
+from ...storage.integrity.changes import files_behind
+from ...storage.integrity.content import Check
+from ...storage.integrity.file_times import FileTime, file_times, modified_files, sync_files
+from ...storage.key_vectors import has_key_pieces
+from ...storage.source import Source
+from .compared import times_show_writes, was_compared
+from .inputs import Hints, KnownInput, describe_inputs, part_files
+
+
+def describe_job_inputs(
+    inputs: Inputs, out: str, *, given: Mapping[str, object], full: bool, check: Check,
+    trusted: Mapping[str, KnownInput],
+) -> dict[str, KnownInput]:  # fmt: skip
+    """Like ``describe_inputs``, after syncing the files. A ``trusted`` record may spare the sample of its input."""
+    paths = {name: files_behind(source.innermost) for name, source in inputs.named.items()}
+    sync_files({path for of_input in paths.values() for path in of_input})
+    times_of = cache(file_times)
+    times = {name: times_of(of_input) for name, of_input in paths.items()}
+
+    known = {}
+    unknown = {}
+    for name, source in inputs.named.items():
+        record = None if full or name not in trusted else untouched_vector(name, source, trusted[name])
+        if record is None:
+            unknown[name] = source
+        else:
+            known[name] = record
+    known |= describe_inputs(Inputs(**unknown), out, given=given, full=full, check=check)
+    return {name: replace(known[name], times=times[name]) for name in inputs.named}
+
+
+def untouched_vector(name: str, source: Source, record: KnownInput) -> KnownInput | None:
+    """Return the description of a long mask or bias of the keys without reading it, if its times are in ``record``.
+
+    The sample of such a vector is all of it, which may take longer than a lane. Other inputs give None.
+    """
+    stored = source.innermost
+    is_long_vector = name in PAIRS and isinstance(stored, TokenSource) and has_key_pieces(stored)
+    if not is_long_vector or record.patches is not None or not times_show_writes(stored):
+        return None
+    files = part_files(stored)
+    if files is not None:
+        place = files.array.path, files.array.name
+        hints = Hints.of_parts(files)
+    elif "path" in stored.identity:
+        place = str(stored.identity["path"]), str(stored.identity.get("dataset"))
+        hints = Hints.of(place[0])
+    else:
+        return None
+    path, dataset = place
+    parts = tuple(part._replace(full=None) for part in record.parts)
+    now = replace(record, path=path, hints=hints, full=None, automatic=False, parts=parts)
+    is_untouched = hints == record.hints or (record.full is not None and was_compared(now, record.full))
+    return now if is_untouched and dataset == record.dataset else None
+
+
+def modified_since(before: KnownInput, now: KnownInput) -> list[FileTime]:
+    """Return the files of an input whose time is not that of the record ``before``, each with its recorded time."""
+    return modified_files(before.times or _times_in_hints(before, now), now.times)
+
+
+def _times_in_hints(before: KnownInput, now: KnownInput) -> list[FileTime]:
+    """Return what a record of a release before 0.11 tells of the times. It has only the newest time of all parts."""
+    if before.hints is None or now.hints is None:
+        return []
+    newest_ns = before.hints.mtime_ns
+    if not before.parts:
+        return [FileTime(before.path or "", before.hints.inode, newest_ns)]
+    has_same_names = [part.file for part in before.parts] == [part.file for part in now.parts]
+    if (before.path == now.path and has_same_names) or before.hints.inode == now.hints.inode:
+        return [file._replace(mtime_ns=newest_ns) for file in now.times if file.mtime_ns > newest_ns]
+    return []

@@ -1,0 +1,96 @@
+"""The modification times by which a job notices an edit of an input that it has no full hash of."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from ...system.platforms import host
+from .file_state import ZARR_METADATA
+
+# The command that restores times names at most this many files.
+MAX_FILES_RESTORED = 20
+_INODE_LIMIT = 2**64
+
+
+class FileTime(NamedTuple):
+    """The inode and modification time of a file. A folder has the newest time of anything in it."""
+
+    path: str
+    inode: int
+    mtime_ns: int
+
+
+def file_times(paths: Iterable[str]) -> tuple[FileTime, ...]:
+    """Return the times of those ``paths`` that exist. The metadata file of a Zarr array stands for its folder."""
+    times = []
+    for path in paths:
+        with suppress(OSError):  # whoever reads the file reports that
+            status = os.stat(path)
+            mtime_ns = max(_times_below(folder_or_file(path)), default=status.st_mtime_ns)
+            times.append(FileTime(path, status.st_ino % _INODE_LIMIT, mtime_ns))
+    return tuple(times)
+
+
+def folder_or_file(path: str) -> str:
+    """Return the folder of a Zarr array for its metadata file, and any other path as it is."""
+    return os.path.dirname(path) if os.path.basename(path) in ZARR_METADATA else path
+
+
+def _times_below(path: str) -> Iterator[int]:
+    for folder, _, files in os.walk(path, followlinks=True):
+        for name in (os.curdir, *files):
+            with suppress(FileNotFoundError):  # deleted meanwhile, which changes the folder
+                yield os.stat(os.path.join(folder, name)).st_mtime_ns
+
+
+def modified_files(before: Sequence[FileTime], now: Sequence[FileTime]) -> list[FileTime]:
+    """Return the files of ``now`` that had another time ``before``, each with that time.
+
+    A file is known by its path, or by its inode if it was moved. A copy has neither, and is left out.
+    """
+    by_path = {file.path: file for file in before}
+    by_inode = {file.inode: file for file in before if file.inode}
+    modified = []
+    for file in now:
+        earlier = by_path.get(file.path) or by_inode.get(file.inode)
+        if earlier is not None and earlier.mtime_ns != file.mtime_ns:
+            modified.append(file._replace(mtime_ns=earlier.mtime_ns))
+    return modified
+
+
+def restoring_command(files: Sequence[FileTime]) -> str:
+    """Return a shell command that gives the first ``files`` these times.
+
+    >>> restoring_command([FileTime("my x.npy", 7, 1_500_000_000)])
+    "touch -d @1.500000000 'my x.npy'"
+    """
+    commands = []
+    for file in files[:MAX_FILES_RESTORED]:
+        seconds, nanoseconds = divmod(abs(file.mtime_ns), 10**9)
+        touch = f"touch -d @{'-' if file.mtime_ns < 0 else ''}{seconds}.{nanoseconds:09}"
+        path = folder_or_file(file.path)
+        if os.path.isdir(path):
+            commands.append(f"find -L {shlex.quote(path)} -exec {touch} {{}} +")
+        else:
+            commands.append(f"{touch} {shlex.quote(path)}")
+    return " && ".join(commands)
+
+
+def sync_files(paths: Iterable[str]) -> None:
+    """Write back the dirty pages of files, so that the next write through a memory map changes their times.
+
+    Linux sets the time when a clean page is written to. Zarr does not write through maps.
+    """
+    for path in paths:
+        if os.path.isdir(folder_or_file(path)):
+            continue
+        with suppress(OSError):  # read-only disks, and Windows, sync no file that is open for reading
+            descriptor = host.open_file(path, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
