@@ -29,6 +29,11 @@ class OmeImage(NamedTuple):
         """The number of planes for which the description names a page, in any file."""
         return sum(len(_named_pages(planes)) for planes in _plane_groups(self.element))
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the description says that it has no planes, as for a position that was never recorded."""
+        return {_stated_count(planes) for planes in _plane_groups(self.element)} == {"0"}
+
 
 class OmeDescription:
     """The description in a file that has these ``names``, of which a link gives it two. Raises ElementTree.ParseError.

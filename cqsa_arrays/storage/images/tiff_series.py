@@ -167,7 +167,7 @@ class SeriesSelector:
             self._warn_of_absent_planes(series)
         elif lacks_planes and may_be_outdated and series[0].keyframe.compression != UNCOMPRESSED:
             return self._select_pages()
-        self._refuse_other_series(len(own_numbers))
+        self._refuse_other_series(sum(not images[number].is_empty for number in own_numbers[1:]) + 1)
         if set(own_numbers) <= set(numbers):
             self._refuse_unused_pages(file, series, numbers[0])
         return Selection(file, series, may_lack_planes)

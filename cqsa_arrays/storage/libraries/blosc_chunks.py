@@ -63,9 +63,18 @@ def check_backing_chunks(array: Any, argument: str) -> None:
         return
     for backing in filter(_has_blosc_chunks, backing_arrays(array)):
         is_cheap = backing.nchunks <= _FEW_CHUNKS or array.size >= _MIN_SHARE * backing.size
-        if is_cheap and hasattr(backing.store, "root"):
+        folder = local_folder(backing.store)
+        if is_cheap and folder is not None:
             with as_storage_error(f"{argument} cannot be read"):
-                _check_files(os.path.join(backing.store.root, backing.path))
+                _check_files(os.path.join(folder, backing.path))
+
+
+def local_folder(store: Any) -> str | None:
+    """Return the folder of a Zarr store; None if it is not local. Dask opens local stores through fsspec too."""
+    protocols = getattr(getattr(store, "fs", None), "protocol", ())
+    if "local" in protocols:
+        return str(store.path)
+    return getattr(store, "root", None)
 
 
 def _check_files(array_folder: str) -> None:

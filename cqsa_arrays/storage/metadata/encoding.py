@@ -366,6 +366,11 @@ def _is_marked_as_signed(attributes: Mapping[str, Any]) -> bool:
     return shown(attributes.get("_Unsigned")) == "'false'"
 
 
+def was_data_before_0_11(fill: Fill, array: Any) -> bool:
+    """Whether the releases before 0.11 read this ``fill`` of ``array`` as data."""
+    return normalize(fill.attribute) in NO_DATA or (fill.attribute == DEFAULT_FILL and library_of(array) == "xarray")
+
+
 def marks_for_copy(array: Any, dtype: np.dtype, argument: str) -> dict[str, Any]:
     """Return the attributes with which a copy of the elements of ``array`` has the same missing ones.
 

@@ -397,7 +397,7 @@ def test_the_advised_layout_of_a_mask_bias_or_weight_works(array, call, expected
     [
         lambda x: cqsa.linear(x, X[:8], split_heads=2),
         lambda x: cqsa.kernel_matrix(x, score=cqsa.gaussian(1.0)) @ X[:, 0],
-        lambda x: cqsa.compare(x, X).passed,
+        lambda x: cqsa.compare(x, X.copy()).passed,
     ],
     ids=["split_heads", "kernel_matrix", "compare"],
 )
