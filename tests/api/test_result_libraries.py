@@ -130,7 +130,7 @@ def test_results_of_a_library_can_be_compared(dtype):
     out = cqsa.attention(*map(tiny_library.Tensor, arrays))
     expected = cqsa.compare(cqsa.attention(*arrays), arrays[2])
     assert cqsa.compare(out, tiny_library.Tensor(arrays[2])) == expected
-    assert cqsa.compare(out, out).passed
+    assert cqsa.compare(out, cqsa.attention(*arrays)).passed
 
 
 def test_an_array_that_no_device_has_is_named():
@@ -194,7 +194,7 @@ def test_torch_tensors_of_any_type_give_tensors_of_any_type(dtype, wanted):
     expected = cqsa.attention(*(array.astype(dtype) for array in arrays), dtype=wanted)
     assert bits(out.view(torch.uint8).numpy()) == bits(expected)
     assert torch.equal(cqsa.attention(*tensors, dtype=out.dtype), out)
-    assert cqsa.compare(out, out).passed
+    assert cqsa.compare(out, out.clone()).passed
 
 
 def test_torch_parameters_views_and_tensors_without_data():

@@ -3,6 +3,7 @@
 import builtins
 import inspect
 import re
+import shutil
 from typing import Any
 
 import numpy as np
@@ -62,10 +63,10 @@ def test_results_are_of_listed_classes(tmp_path):
         cqsa.verify(out),
         cqsa.verify(best),
         cqsa.verify(statistics, x, x, x),
-        cqsa.compare(x, x),
-        cqsa.compare((x, x), (x, x)),
-        cqsa.compare(statistics, statistics),
-        cqsa.compare(best, best),
+        cqsa.compare(x, x.copy()),
+        cqsa.compare((x, x), (x.copy(), x.copy())),
+        cqsa.compare(statistics, cqsa.statistics(x, x, x)),
+        cqsa.compare(best, shutil.copy(best, tmp_path / "copy.h5")),
         cqsa.kernel_matrix(x, score=cqsa.gaussian(1)),
         *cqsa.top_k.plan(x, x, 3),
         forecast(cqsa.plan(x, x, x), 2),

@@ -28,14 +28,14 @@ def test_calls_in_memory_do_without() -> None:
     assert np.allclose(cqsa.attention(x, x, x, causal=True, out=np.empty_like(x)), 1)
     assert np.allclose(cqsa.statistics(x, x, x).output(), 1)
     assert cqsa.plan(x, x, x).to_dict()["budget"]["scratch"] is None
-    assert cqsa.compare(x, x).passed
+    assert cqsa.compare(x, x.copy()).passed
 
 
 def test_calls_of_files_do_without(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     for command in (
         "make in.h5 --tokens 200 --head-dim 8", "plan in.h5", "info in.h5", "attend in.h5 -o out.h5",
-        "verify out.h5", "compare out.h5:/out out.h5:/out",
+        "verify out.h5", "attend in.h5 -o again.h5", "compare out.h5:/out again.h5:/out",
     ):  # fmt: skip
         assert run_command(capsys, *command.split()).code == 0, command
 

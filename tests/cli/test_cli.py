@@ -209,19 +209,22 @@ def test_verify_json_and_all_rows(command):
 
 
 def test_compare_tells_equal_from_different(command):
-    same, other = command("compare out.h5:/out out.h5:/out --json"), command("compare out.h5:/out in.h5:/q")
+    itself = command("compare out.h5 ./out.h5")
+    assert (itself.code, "compared with itself" in itself.err) == (2, True)
+    assert command("convert out.h5:/out -o copy.npy --overwrite").code == 0
+    same, other = command("compare out.h5:/out copy.npy --json"), command("compare out.h5:/out in.h5:/q")
     assert (same.code, json.loads(same.out)["frobenius"]) == (0, 0.0)
     assert other.code == 1
     assert other.out.startswith("FAILED: relative Frobenius error")
     assert command("compare out.h5:/out in.h5:/q --tolerance 9").code == 0
 
 
-def test_compare_against_a_device_says_that_it_ignores_the_tolerance(command):
+def test_compare_against_a_device_refuses_a_tolerance(command):
     plain = command("compare out.h5 --against cpu")
     strict = command("compare out.h5 --against cpu --tolerance 1e-12")
     assert (plain.code, plain.err) == (0, "")
-    assert (strict.code, strict.out) == (0, plain.out)
-    assert "--against ignores --tolerance" in strict.err
+    assert (strict.code, strict.out) == (2, "")
+    assert command(strict.err.partition("run: cqsa ")[2]).code == 1  # the advice applies the tolerance
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def test_compare_names_what_has_computed_each_output(command):
     assert ON_GPU in command("compare gpu.h5 --against cpu").out
     origins = json.loads(command("compare gpu.h5 cpu.h5 --json").out)["computed_by"]
     assert (origins["result"]["device"], origins["reference"]["device"]) == ("cuda:0", "cpu")
-    assert "computed" not in command("compare qkv.h5:/q qkv.h5:/q").out
+    assert "computed" not in command("compare qkv.h5:/q qkv.h5:/k").out
 
 
 @pytest.mark.parametrize("name", ["{}.h5", "{}.h5:/out", "{}.zarr", "{}.safetensors", "{}.npy"])

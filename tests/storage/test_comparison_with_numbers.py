@@ -60,3 +60,15 @@ def test_other_comparisons_and_hashes_read_nothing(tmp_path):
     assert array.size == VALUES.size
     with pytest.raises(TypeError):
         _ = array < 0
+
+
+def test_patches_are_compared_with_a_number_element_by_element():
+    labels = np.array([0, 1, 2, 0, 1, 2, 0, 1])
+    patches = cqsa.patches(labels, 1)
+    np.testing.assert_array_equal(patches == 0, labels[:, None] == 0)
+    np.testing.assert_array_equal(patches != 0, labels[:, None] != 0)
+    assert {patches: "a key"}[patches]
+    assert patches != cqsa.patches(labels, 1)
+    rows = np.ones((8, 2))
+    with pytest.raises(cqsa.ArgumentError, match=r"^mask: "):  # as a column, it would hide queries
+        cqsa.attention(rows, rows, rows, mask=patches == 0)

@@ -123,7 +123,7 @@ COMMANDS = {
     "status": (PREPARE, "status out.h5"),
     "plan": ("plan qkv.h5 --device cpu",),
     "verify": (JOB, "verify out.h5 --rows 16"),
-    "compare": (JOB, "compare out.h5 out.h5"),
+    "compare": (JOB, JOB.replace("out.h5", "again.h5"), "compare out.h5 again.h5"),
     "make": ("make other.h5 --tokens 100", "info other.h5"),
     "info": ("info qkv.h5",),
     "convert": ("convert qkv.h5 -o copy.h5", "compare copy.h5:/q qkv.h5:/q"),

@@ -129,7 +129,7 @@ def test_all_zero_results_fail_and_zero_references_are_absolute():
 def test_zero_rows_are_relative_to_their_neighbours():
     reference = 1e-6 * random_array((1, 1, 20, 8))
     reference[0, 0, :15] = 0
-    assert compare(reference, reference).passed
+    assert compare(reference, reference.copy()).passed
     out = reference.copy()
     out[0, 0, 0, 0] = 1e-6
     report = compare(out, reference, tolerance=Tolerance(1.0 / 20))
@@ -157,7 +157,7 @@ def test_compare_fails_if_only_one_side_is_not_finite(block_elements, got, expec
 def test_compare_passes_and_reports_values_that_are_not_finite_on_both_sides(value, nans, infs):
     reference = random_array()
     reference[0, 1, 2] = value
-    report = compare(reference, reference)
+    report = compare(reference, reference.copy())
     assert report.passed
     assert (report.nans, report.infs, report.mismatches) == (nans, infs, 0)
     out = reference.copy()

@@ -141,12 +141,13 @@ def test_an_array_with_the_letters_of_the_mrc_signature_is_replaced():
     assert np.load("a.npy").shape == ROWS.shape
 
 
-@pytest.mark.parametrize(("out", "warnings"), [("clean.nii", 1), ("clean.REC", 1), ("clean.h5", 0)])
-def test_an_output_with_the_name_of_an_image_is_hdf5_with_one_warning(out, warnings, caplog, capsys):
+@pytest.mark.parametrize(("out", "remarks"), [("clean.nii", 1), ("clean.REC", 1), ("clean.h5", 0)])
+def test_an_output_with_the_name_of_an_image_is_hdf5_with_one_remark(out, remarks, caplog, capsys):
+    caplog.set_level("INFO", "cqsa_arrays")
     cqsa.attention(ROWS, ROWS, ROWS, out=Path(out))
-    assert caplog.text.count(f"{out} will be an HDF5 file") == warnings
+    assert caplog.text.count(f"{out} will be an HDF5 file") == remarks
     np.save("x.npy", ROWS)
     attend = ["attend", "--q", "x.npy", "--k", "x.npy", "--v", "x.npy", "-o"]
     for words in (["convert", "x.npy", "-o"], ["make", "--tokens", "8"], attend):
         done = run_without_trial(capsys, *words, out, "--overwrite")
-        assert (done.code, done.err.count("will be an HDF5 file"), h5py.is_hdf5(out)) == (0, warnings, True)
+        assert (done.code, done.err.count("will be an HDF5 file"), h5py.is_hdf5(out)) == (0, remarks, True)

@@ -134,11 +134,12 @@ def test_every_command_opens_without_locks(inputs, capsys):
             assert run_command(capsys, *command).code == 2
             assert run_command(capsys, *command, "--locking", "off").code == 0
         assert run_command(capsys, "verify", "out.h5").code == 0  # it remembers how its inputs were opened
+        np.save("copy.npy", cqsa.open("out.h5:/out"))
         with locked(Path("out.h5")):
             for command in (["verify", "out.h5"], ["compare", "out.h5", "--against", "cpu"]):
                 assert run_command(capsys, *command).code == 2
                 assert run_command(capsys, *command, "--locking", "off").code == 0
-            assert run_command(capsys, "compare", "out.h5:/out", "out.h5:/out", "--locking", "off").code == 0
+            assert run_command(capsys, "compare", "out.h5:/out", "copy.npy", "--locking", "off").code == 0
         assert run_command(capsys, "attend", inputs, "-o", "out2.h5", "--locking", "of").code == 2
 
 

@@ -145,7 +145,7 @@ def test_overwriting_keeps_the_old_file_until_the_end(tmp_path):
 
 
 def test_a_leftover_of_an_earlier_run_is_replaced(tmp_path):
-    (tmp_path / "out.h5.part").write_bytes(b"half done")
+    _create(tmp_path / "out.h5").keep()
     with _create(tmp_path / "out.h5") as sink:
         sink.finish()
     assert dataset(f"{tmp_path}/out.h5:/out").shape == SHAPE

@@ -58,15 +58,68 @@ def test_a_store_keeps_the_permissions_of_an_empty_folder(durable):
     assert mode_of("out.zarr") & 0o777 == 0o700
 
 
-def test_a_job_follows_the_umask_until_it_ends():
+def test_a_job_takes_the_permissions_that_the_old_output_has_at_its_end():
     attend("out.h5")
     os.chmod("out.h5", 0o600)
     with pytest.raises(cqsa.JobStopped):
         attend("out.h5", durable=True, overwrite=True, max_time=0)
-    assert mode_of("out.h5.part") == 0o644
+    assert mode_of("out.h5.part") == 0o600
     os.chmod("out.h5", 0o640)
     cqsa.resume("out.h5")
     assert mode_of("out.h5") == 0o640
+
+
+def readable_by(bits):
+    """Return the unfinished files and folders, also those in "scratch", that have some of these ``bits``."""
+    paths = [*Path().glob("out.*.*"), *Path("scratch").iterdir()]
+    assert paths
+    return [path for path in paths if mode_of(path) & bits]
+
+
+@pytest.mark.parametrize("operation", [cqsa.log_sum_exp, cqsa.column_sums])
+@pytest.mark.parametrize("out", ["out.h5", "out.zarr"])
+def test_the_files_of_a_job_are_as_private_as_the_old_output(out, operation, monkeypatch):
+    os.mkdir("scratch")
+    operation(X, X, out=out)
+    os.chmod(out, 0o700)
+    leaks = []
+    scratch_files = []
+    remove = host.remove
+
+    def look_and_remove(path):
+        if os.path.exists(f"{out}.job") or os.path.exists(f"{out}.passes"):
+            leaks.extend(readable_by(0o077))
+        scratch_files.extend(os.listdir("scratch"))
+        remove(path)
+
+    monkeypatch.setattr(host, "remove", look_and_remove)
+    options = Options(durable=True, overwrite=True, scratch="scratch", lanes=2, chunks=3, cover="cqs")
+    operation("x.npy", "x.npy", out=out, options=options)
+    assert scratch_files
+    assert not leaks
+
+
+@pytest.mark.parametrize(("mode", "hidden"), [(0o700, 0o077), (0o750, 0o007), (0o755, 0)])
+@pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.zarr"])
+def test_the_files_of_a_call_are_as_private_as_the_old_output(out, mode, hidden, monkeypatch):
+    os.mkdir("scratch")
+    attend(out)
+    os.chmod(out, mode)
+    seen = []
+    monkeypatch.setattr(host, "inherit_permissions", lambda *_: seen.append((readable_by(hidden), mode_of(part))))
+    part = f"{out}.part"
+    attend(out, overwrite=True)
+    assert seen == [([], 0o644 & ~hidden)]
+
+
+def test_an_unfinished_file_is_closed_to_a_group_that_could_not_read_the_old_one():
+    Path("other group").touch(0o640)
+    Path("listed").touch(0o640)
+    assert host.allowed_bits("other group") == 0o770
+    set_list("listed", AccessList(owner=6, named_user=4, owning_group=0, named_group=0, mask=4, others=0))
+    assert host.allowed_bits("listed") == 0o700
+    give_another_group("other group")
+    assert host.allowed_bits("other group") == 0o700
 
 
 def test_a_job_that_stops_between_the_renames_of_stores_keeps_them(monkeypatch):
@@ -106,7 +159,7 @@ def test_a_refused_change_fails_no_job(out, durable, monkeypatch):
 
     refused = []
     attend(out)
-    os.chmod(out, 0o700)
+    os.chmod(out, 0o770)
     monkeypatch.setattr(os, "chmod", refuse)
     np.testing.assert_allclose(attend(out, durable=durable, overwrite=True), cqsa.attention(X, X, X), atol=1e-6)
     assert len(refused) == 1

@@ -6,8 +6,10 @@ import os
 import shutil
 
 import h5py
+import numcodecs
 import numpy as np
 import pytest
+import zarr
 from support.cases.disk_targets import CHUNKED, Targets, assert_holds
 from support.cases.storage_files import normal
 from support.fresh_process import in_fresh_process
@@ -146,14 +148,29 @@ def test_a_disk_that_fills_up_amid_many_entries_loses_none(kind, slots, targets,
     assert refusals
 
 
-def test_a_lossy_filter_does_not_round_rows_to_what_the_array_held_before(tmp_path, monkeypatch, caplog):
+def test_a_lossy_filter_is_refused_without_room_for_its_chunks(tmp_path, monkeypatch, caplog):
     x = normal((2, 600, 8))
-    limit_slots(monkeypatch, 0)
     with h5py.File(tmp_path / "out.h5", "w") as file:
         out = file.create_dataset("out", data=x * 1e5, chunks=(2, 300, 8), scaleoffset=3)
-        cqsa.attention(x, x, x, out=out, options=cqsa.Options(chunks=3))
+        exact = file.create_dataset("exact", data=x * 1e5, chunks=(2, 300, 8), compression="gzip", shuffle=True)
+        with monkeypatch.context() as patched:
+            limit_slots(patched, 0)
+            with pytest.raises(cqsa.StorageError, match=r"its filter scaleoffset may round them.*scratch"):
+                cqsa.attention(x, x, x, out=out, options=cqsa.Options(chunks=3))
+            cqsa.attention(x, x, x, out=exact, options=cqsa.Options(chunks=3))
+        assert_holds(exact, cqsa.attention(x, x, x))
+        cqsa.attention(x, x, x, out=out, options=cqsa.Options(chunks=3, scratch=tmp_path))
         assert_holds(out, cqsa.attention(x, x, x), tolerance=2e-3)
     assert caplog.text.count(f"{tmp_path} has no room for the unfinished chunks of out") == 1
+
+
+def test_a_lossy_codec_is_refused_too(tmp_path, monkeypatch):
+    x = normal((2, 600, 8))
+    filters = [numcodecs.Delta("f4")]
+    out = zarr.create_array(tmp_path / "out.zarr", data=x, chunks=(2, 300, 8), filters=filters, zarr_format=2)
+    limit_slots(monkeypatch, 0)
+    with pytest.raises(cqsa.StorageError, match="its filter Delta"):
+        cqsa.attention(x, x, x, out=out, options=cqsa.Options(chunks=3))
 
 
 @pytest.mark.parametrize("kind", CHUNKED)
