@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import logging
 import math
-import os
 import shutil
 import sys
 import time
@@ -34,7 +33,7 @@ from ..diagnostics.reading import reading_cost
 from ..diagnostics.tuning import try_plans
 from ..distributed import forecast
 from ..distributed.slurm import submit_script, task_array, write_script
-from ..durable import Ended, Share, Stop, warn_of_unused_places_in_output
+from ..durable import Ended, Share, Stop, refuse_unused_places_in_output
 from ..durable.setup import BEGIN
 from ..durable.status import JobStatus
 from ..engine import ProgressBar, RunReport
@@ -43,8 +42,6 @@ from ..plotting.figures import use_agg_backend
 from ..storage import DiskArray, dataset, describe, make_inputs, open_file
 from ..storage.flat.array import listed_names
 from ..storage.grids.patches import Patches
-from ..storage.opening.inspection import input_names
-from ..storage.stored_array import JOINED
 from ..storage.writing.creation import extension_of, is_netcdf_name
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
@@ -58,8 +55,8 @@ from ..verification.tolerance import Report, Verdict
 from ..verification.two_outputs import compare_files
 from . import gpu_check
 from .completion import script
+from .conversion import check_copyable, check_later_parts, source_to_copy, unit_to_copy
 from .conversion import convert as copy_arrays
-from .conversion import kept_type_error, source_to_copy
 from .image_conversion import ARRAY_NAME, ImageFiles, check_series_option, convert_image, image_files
 from .kept_settings import warn_of_kept_settings
 from .old_result import job_to_wait_for, wait_or_take_over
@@ -112,7 +109,7 @@ def resume(arguments: Namespace) -> Verdict | None:
             if final_status is None:
                 raise
     else:
-        warn_of_unused_places_in_output(arguments.out, _moved_inputs(arguments))
+        refuse_unused_places_in_output(arguments.out, _moved_inputs(arguments))
     check = gpu_check.check_gpu_output(arguments, _moved_inputs(arguments), _stop(arguments))
     if arguments.json:
         print(json.dumps(json.loads(final_status.to_json()) | gpu_check.json_fields(check)))
@@ -400,16 +397,13 @@ def convert(arguments: Namespace) -> None:
     arrays = _to_convert(arguments)  # first, to report a file that is missing
     check_series_option(None, arguments.series)
     with ExitStack() as stack:
-        for name, array in arrays.items():
-            array.check_axes(name)
-            if arguments.dtype != "same" and any(file.holds_flags for file in array.stored.files):
-                raise kept_type_error(name, "flags")
+        check_copyable(arrays, keeps_type=arguments.dtype == "same")
         sources = {name: stack.enter_context(closing(source_to_copy(array))) for name, array in arrays.items()}
         total_bytes = sum(array.nbytes for array in arrays.values())
         bar = stack.enter_context(closing(ProgressBar(total_bytes, total_bytes, what="convert", unit="B")))
         dtype = _copy_dtype(arguments)
         inputs = [path for array in arrays.values() for path in array.stored.paths]
-        units = {name: array.stored.units for name, array in arrays.items()}
+        units = {name: unit_to_copy(array) for name, array in arrays.items()}
         if is_netcdf_name(arguments.out) and any(array.stored.dimensions for array in arrays.values()):
             logger.warning("the copy has only the values, without the dimension names and coordinates of its source")
         copy_arrays(
@@ -461,21 +455,8 @@ def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
         sentence = f"{arguments.source} has none of /q, /k and /v"
         remedy = f"Name one of its arrays: {present}."
         raise ArgumentError("source", found, "a file that has them", remedy, sentence=sentence)
-    _warn_of_uncopied(arrays)
+    check_later_parts(arrays)
     return arrays
-
-
-def _warn_of_uncopied(arrays: dict[str, DiskArray]) -> None:
-    """Warn if a later part has one of q, k and v that the first part lacks, and that is therefore not copied."""
-    array = next(iter(arrays.values()))
-    if len(arrays) == len("qkv") or array.stored.kind != JOINED:
-        return
-    for part in array.stored.parts:
-        path = os.path.dirname(part.file_or_folder) if part.kind == "zarr" else part.path
-        others = sorted(input_names(path, array.locking).keys() - arrays.keys())
-        if others:
-            logger.warning("/%s of %s is not copied, because the first part lacks it", others[0], path)
-            return
 
 
 def info(arguments: Namespace) -> None:
