@@ -184,8 +184,8 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
     # Another process may link the output to its final name at any moment, or was killed after it had done so.
     setup.check_target(overwrite=job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job))
     _check_same(setup, job)
-    if setup.call is None:  # a call of several passes warns once for all
-        setup.watch.warn_of_modified(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
+    if setup.call is None:  # a call of several passes has compared the times for all
+        setup.watch.require_same_times(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
     paths = job.paths(setup.folder)
     plan = _plan_to_resume(setup, job)
     _warn_if_over_budget(plan)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -159,7 +160,7 @@ class DiskArray:
     def _values(self, key: Any) -> np.ndarray:
         self.stored.check_readable()
         if len(self.stored.parts) <= MAX_PARTS_CHECKED:
-            self.stored.check_unchanged(inodes=not self._is_from_pickle)
+            self._check_unchanged()
         if self.stored.has_parts:
             shape = self.shape
             self._part_labels.check(self.stored, "array")
@@ -253,6 +254,10 @@ class DiskArray:
         """The same array, with its axes interpreted as ``layout``."""
         return self._viewed_as(self.stored.in_layout(layout))
 
+    def with_given_layout(self) -> DiskArray:
+        """The same array as the input of a call with a layout, which chooses the axis along which parts are joined."""
+        return self._viewed_as(replace(self.stored, has_given_layout=True)) if self.stored.kind == JOINED else self
+
     def as_recorded(self) -> DiskArray:
         """The same array as the input of a stored job or output, which is not refused for its parts."""
         return self._viewed_as(replace(self.stored, is_recorded=True)) if self.stored.has_parts else self
@@ -325,7 +330,13 @@ class DiskArray:
     def _check_readable(self) -> None:
         """Raise StorageError if a filter is missing, or if a file has changed: offsets may be out of date."""
         self.stored.check_readable()
-        self.stored.check_unchanged()
+        self._check_unchanged()
+
+    def _check_unchanged(self) -> None:
+        self.stored.check_unchanged(inodes=not self._is_from_pickle)
+        if self._is_from_pickle and not self.stored.has_parts:  # from now on, the inode on this machine counts
+            self.stored = replace(self.stored, file_inode=os.stat(self.stored.path).st_ino)
+            self._is_from_pickle = False
 
 
 def dataset_in(

@@ -13,7 +13,7 @@ from ..calls.resumable.share import resumed
 from ..durable import Depth, stored_request
 from ..storage import Locking, target_of
 from ..system.errors import ArgumentError
-from .changed_inputs import with_input_note
+from .changed_inputs import refuse_edited_inputs, with_input_note
 from .grid_reports import with_grid
 from .in_memory import NO_LIMIT
 from .tolerance import Report
@@ -64,7 +64,9 @@ def verify_partial(
     request = replace(request, dry_run=True)
     verifier = verifier_for(request.reduction)
     report = verifier.check_unfinished(request, rows=rows, seed=seed, tolerance=tolerance, progress=progress)
+    _, records, _ = stored_request(path)
+    if report.passed and depth != "full":  # a full check has compared the hashes already
+        refuse_edited_inputs(records, request.arrays, f"the job of {path}", written_ns=None)
     if report.verdict == "failed":
-        _, records, _ = stored_request(path)
         report = with_input_note(report, records, request.arrays, f"the job of {path}", written_ns=None)
     return with_grid(report, request.q)

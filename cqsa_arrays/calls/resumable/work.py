@@ -11,10 +11,10 @@ import secrets
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
-from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
+from ...durable import Ended, JobFolder, Setup, Share, Stop, stopped_by
 from ...durable.ending import remove_ended_passes, remove_remains
 from ...durable.opening import check_same_problem, other_device_error
 from ...durable.provenance.finished import is_result_of, refuse_other_result
@@ -42,7 +42,7 @@ from ...system.errors import OR_START_OVER, ArgumentError, BudgetError, CqsaErro
 from ..origins import input_paths
 from ..prepare import prepared
 from ..request import Job, Pending, Request
-from .share import JOB_OPTIONS, hash_limit_s, run_share, setup_of, supervised
+from .share import JOB_OPTIONS, hash_limit_s, run_share, setup_of, supervised, watch_of
 
 # How often a waiting worker looks for the output of a pass.
 POLL_S = 0.5
@@ -233,12 +233,9 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
         jobs = [stack.enter_context(prepared(job.request)) for job in passes]
         # A call is identified by the problem of its last pass, and by the records of the caller's inputs.
         given, inputs = _given_inputs(jobs)
-        known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
-        watch = InputWatch(
-            inputs, known, locking=request.locking, interrupted=stop.check, progress=options.progress,
-            began=passes[0].began,
-        )  # fmt: skip
-        last = setup_of(jobs[-1], stop)
+        watch = watch_of(replace(jobs[-1], began=passes[0].began), inputs, given, share, stop)
+        known = dict(watch.known)
+        last = setup_of(jobs[-1], stop, share=share)
         problem = last.problem | {"inputs": sorted(known)}
 
         added_characters = len(pass_path(f"{record_path('')}-{'0' * 16}", len(passes) - 2))
@@ -264,7 +261,7 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
                 raise damaged(record_path(out), "it is incomplete")
             recorded_inputs = read_known_inputs(record.inputs, out, record.request)
             watch.require_same(recorded_inputs, out)
-            watch.warn_of_modified(recorded_inputs, out)
+            watch.require_same_times(recorded_inputs, out)
             record.join()
             record = _with_present_times(record, known)
         return record, last
@@ -285,10 +282,7 @@ def _require_space(passes: list[Job], out: str) -> None:
 
 def _with_present_times(record: PassesRecord, known: Mapping[str, KnownInput]) -> PassesRecord:
     """Return ``record`` with the times of the files that were just compared, so that no pass hashes them again."""
-    inputs = {}
-    for name, fields in record.inputs.items():
-        hints = known[name].hints
-        inputs[name] = fields if hints is None else fields | asdict(hints)
+    inputs = {name: fields | known[name].time_fields for name, fields in record.inputs.items()}
     return replace(record, inputs=inputs)
 
 
