@@ -52,7 +52,8 @@ from ..storage.reading.cache_space import leave_disk_space
 from ..storage.reading.chunked_tokens import copied_cell
 from ..storage.stored_array import JOINED, GridAxes
 from ..storage.writing.creation import is_netcdf_name
-from ..storage.writing.partfile import names_other_format, warn_of_image_name
+from ..storage.writing.leftovers import check_copy_record
+from ..storage.writing.partfile import names_other_format, note_image_name
 from ..storage.zarr import output as zarr_output
 from ..system.disks import absolute_path, remove_if_present, sync_directory
 from ..system.errors import ArgumentError, StorageError
@@ -164,6 +165,7 @@ def convert(
     total_bytes = sum(output.size_bytes for output in outputs)
     _use_folder_of(out, sources.values(), total_bytes)
     record = out + PART_SUFFIX + ".done"
+    check_copy_record(record)
     entries, mark = _choose_blocks(sources, outputs, record)  # a resumed copy must have the same mark
     file, done_blocks = _open_or_create(out, outputs, mark, record, _origin(sources, out), overwrite=overwrite)
     copied_bytes = 0
@@ -202,7 +204,7 @@ def checked_copy_path(out: str, inputs: Sequence[str], *, overwrite: bool) -> st
         remedy = "Name an HDF5, .npy or safetensors file."
         raise ArgumentError("out", found, "a format with contiguous arrays", remedy, sentence=sentence)
     check_target(out, inputs, overwrite=overwrite)
-    warn_of_image_name(out)
+    note_image_name(out)
     return out
 
 
