@@ -37,7 +37,7 @@ from .conventions import (
     unapplied_attributes,
 )
 from .netcdf import DEFAULT_FILLS, default_fill, is_short, is_variable, may_have_default_fill, prefilled_default
-from .times import NOT_A_TIME, may_be_xarray_time
+from .times import NOT_A_TIME, check_shifted_times, may_be_xarray_time
 
 DEFAULT_FILL = "netCDF's default _FillValue"
 MISSING_TIME = "xarray's missing time"
@@ -106,6 +106,8 @@ class Encoding:
     """What the hash of an input covers besides its elements. Empty for encodings that version 0.5.0 hashed without."""
     time_shift: float = 0
     """Steps that are added last, so that the times of a part count from another origin. An int if they are whole."""
+    is_signed_time: bool = False
+    """Whether times of uint64 are read as int64 even without a shift, like those of the other parts."""
 
     @classmethod
     def of_default_fill(cls, dtype: np.dtype, fill: float) -> Encoding:
@@ -128,22 +130,26 @@ class Encoding:
         return self.stored_dtype == _BOOL and self.number_dtype == _BYTE
 
     @property
+    def is_rebased(self) -> bool:
+        return bool(self.time_shift) or self.is_signed_time
+
+    @property
     def only_marks(self) -> bool:
         """Whether elements other than the fill values are the values, with no need for a check."""
         is_as_stored = self.dtype == self.stored_dtype and not self.checks_booleans
-        return is_as_stored and not (self.is_packed or self.limits or self.time_shift)
+        return is_as_stored and not (self.is_packed or self.limits or self.is_rebased)
 
     @property
     def decodes_in_place(self) -> bool:
         """Whether the stored elements can be read into a block of ``dtype``, and decoded there."""
         is_exact = self.number_dtype == self.stored_dtype and np.can_cast(self.stored_dtype, self.dtype, "safe")
-        return is_exact and not (self.has_wider_factors or self.time_shift)
+        return is_exact and not (self.has_wider_factors or self.is_rebased)
 
     def as_integers(self) -> Encoding:
         """Return it with values of an integer type, if it ``holds_integers``."""
         if not self.holds_integers:
             return self
-        return replace(self, dtype=_INT64 if self.time_shift else self.number_dtype)
+        return replace(self, dtype=_INT64 if self.is_rebased else self.number_dtype)
 
     def as_floats(self) -> Encoding:
         """Return it with values of a type that has NaN."""
@@ -152,7 +158,7 @@ class Encoding:
     def with_time_shift(self, steps: float) -> Encoding:
         """Return it with this ``time_shift``, and with values of 64 bits if they are shifted."""
         shifted = replace(self, time_shift=steps)
-        if not steps:
+        if not shifted.is_rebased:
             return shifted
         stays_integer = shifted.holds_integers and self.dtype.kind in "iu"
         return replace(shifted, dtype=_INT64 if stays_integer else _FLOAT64)
@@ -227,7 +233,8 @@ class Encoding:
             for operation, factor in ((np.multiply, self.scale), (np.add, self.offset)):
                 if factor is not None:
                     operation(values, factor, out=values, dtype=_FLOAT64 if self.has_wider_factors else self.dtype)
-        if self.time_shift and self.holds_integers:  # add them before float64 rounds either
+        if self.is_rebased and self.holds_integers:  # add them before float64 rounds either
+            check_shifted_times(numbers if missing is None else numbers[~missing], int(self.time_shift), label)
             np.add(numbers, self.time_shift, out=values, dtype=_INT64, casting="unsafe")
         elif self.time_shift:
             values += self.time_shift
