@@ -5,12 +5,13 @@ from __future__ import annotations
 import glob
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import h5py
 
 from ..stored_array import Flaw
-from .links import External, SourceSearch, datasets, storage_errors
+from .file_path import path_of
+from .links import H5PY_ERRORS, External, SourceSearch, datasets, storage_errors
 from .slabs import open_for_reading
 from .virtual import Mapping, Series, falls_short, numbered_series
 
@@ -46,8 +47,7 @@ def _shrinkage(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping]
     """Return the flaw that ``dataset`` is smaller than when it was written."""
     if None not in dataset.maxshape:
         return None
-    properties = dataset.id.get_create_plist()
-    written = properties.get_virtual_vspace(0).shape if properties.get_virtual_count() else dataset.shape
+    written = _written_shape(dataset)
     if all(now >= before for now, before in zip(dataset.shape, written, strict=True)):
         return None
     suspects = [series.source(series.length) for series in numbered_series(dataset, location)]
@@ -57,6 +57,20 @@ def _shrinkage(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping]
     found = f"{location} of shape {dataset.shape}, whose source {shown} is short or missing"
     remedy = "Restore that source. If the data are complete, pass a pattern of the sources, or map only those."
     return Flaw(found, f"the shape {written}, with which it was written", remedy)
+
+
+def _written_shape(dataset: h5py.Dataset) -> tuple[int, ...]:
+    """Return the shape with which ``dataset`` was written.
+
+    HDF5 forgets it once anybody in this process has asked for the present shape. So the file is opened as a stream,
+    which HDF5 takes for another file.
+    """
+    with suppress(*H5PY_ERRORS), open(path_of(dataset.file), "rb") as stream, h5py.File(stream, "r") as file:
+        stored = file[dataset.name]
+        shape: tuple[int, ...] = stored.id.get_create_plist().get_virtual_vspace(0).shape
+        if len(shape) == dataset.ndim:
+            return shape
+    return tuple(dataset.shape)  # it has no mappings, or is not on a disk
 
 
 def _present(series: Series, dataset: h5py.Dataset, search: SourceSearch) -> Iterator[tuple[int, str]]:
