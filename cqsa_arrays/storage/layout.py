@@ -182,7 +182,7 @@ def _rank_advice(name: str, rank: int) -> Phrase:
         layout = Choice("layout", "b" + name.removeprefix("b"))
         return Phrase.of(
             "No layout has several axes of batch entries or of heads. Merge the axes of each kind into one, such as"
-            " groups with heads, but never the tokens with another. Then pass ", layout, ".",
+            " groups with heads, but never the tokens with another, and pass ", layout, ".",
         )  # fmt: skip
     fitting = [layout for layout in LAYOUTS if len(layout) == rank]
     if not fitting:

@@ -134,10 +134,19 @@ def test_the_advice_replaces_a_wrong_layout(batch):
 def test_a_layout_for_several_batch_axes(layout):
     arrays = drawn(np.random.default_rng(0), (2, 3), 5)
     message = refusal(cqsa.attention, **arrays, layout=layout)
-    assert "Merge them into one" in message
+    assert "Merge the axes of each kind into one" in message
     merged = {name: array.reshape(6, *array.shape[2:]) for name, array in arrays.items()}
     result = cqsa.attention(**followed(message, merged)[1], device="cpu")
     np.testing.assert_allclose(result.reshape(arrays["q"].shape), reference(**arrays), atol=1e-12)
+
+
+def test_a_layout_for_groups_of_heads():
+    x = np.random.default_rng(0).standard_normal((2, 10, 2, 3, DIM))  # batch, tokens, groups, heads, head_dim
+    message = refusal(cqsa.attention, x, x, x, layout="bnhd")
+    assert "such as groups with heads, but never the tokens" in message
+    merged = dict.fromkeys("qkv", x.reshape(2, 10, 6, DIM))
+    result = cqsa.attention(**followed(message, merged)[1], device="cpu").reshape(x.shape)
+    np.testing.assert_allclose(result.swapaxes(1, 2), reference(*[x.swapaxes(1, 2)] * 3), atol=1e-12)
 
 
 def test_a_layout_of_another_rank_names_those_that_fit():

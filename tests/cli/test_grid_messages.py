@@ -159,17 +159,17 @@ def test_the_warning_of_a_missing_value_names_its_cell(caplog):
     ("second", "expected"),
     [
         ({"time": [0, 1, 2, 3]}, "the labels of 'time' jump back"),
-        ({"time": [5, 6, 7, 8]}, "the labels of 'time' restart"),
+        ({"time": [8, 9, 10, 11]}, "the labels of 'time' have 8 both"),
         ({"lat": range(6, 12)}, "continue along 'lat'"),
     ],
 )
-def test_warnings_about_parts_name_axes(caplog, second, expected):
+def test_refusals_of_parts_name_axes(second, expected):
     first = FIELD.assign_coords(time=[5, 6, 7, 8], lat=range(6))
     first.to_netcdf("part-0.nc")
     first.assign_coords(second).to_netcdf("part-1.nc")
-    np.asarray(cqsa.patches("part-*.nc:/t", 1))
-    assert expected in caplog.text
-    assert_has_no_tokens("\n".join(caplog.messages))
+    with pytest.raises(cqsa.ArgumentError, match=expected) as caught:
+        np.asarray(cqsa.patches("part-*.nc:/t", 1))
+    assert_has_no_tokens(str(caught.value))
 
 
 @pytest.mark.parametrize("second", [FIELD[:, 1:], FIELD[:, 1:, 1:]], ids=["one axis", "two axes"])

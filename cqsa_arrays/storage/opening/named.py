@@ -124,8 +124,8 @@ class Opener(NamedTuple):
         other = other_order(files)
         if other is not None:  # names prove nothing. Labels, if the parts have any, are checked later
             logger.info(
-                "%s: %s is joined before %s, because digits are compared as whole numbers. If the names are %s, pass"
-                " a list in the right order to cqsa.open", self.argument, other.second, other.first, other.reading,
+                "%s: %s is joined before %s, because digits are compared as whole numbers. If the names are %s,"
+                " rename the files, or list them in Python", self.argument, other.second, other.first, other.reading,
             )  # fmt: skip
         flaw = self._omission(pattern, files)
         return [PartLocation(file, name, pattern, flaw) for file in files]

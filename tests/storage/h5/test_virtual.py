@@ -232,11 +232,12 @@ def test_a_virtual_bias_weight_or_table_is_read():
     assert np.array_equal(*(cqsa.attention(X, X, X, mask=mask) for mask in masks))
 
 
-def test_a_lost_numbered_source_gives_a_warning(caplog):
+def test_a_lost_numbered_source_is_refused(caplog):
     save_parts(X, (40, 40, 40))
     low_level(X.shape, b"part-%b.h5", ((0, 0), (h5s.UNLIMITED, 1), (40, 1), (40, 8)), ((0, 0), (1, 1), None, (40, 8)))
     cqsa.layer_norm("all.h5:/x")
     assert not caplog.text
     os.remove("part-2.h5")
-    cqsa.layer_norm("all.h5:/x")
-    assert "part-2.h5:/x may be short or missing" in caplog.text
+    with pytest.raises(cqsa.ArgumentError, match=r"part-2\.h5:/x is short or missing.* a pattern of the sources"):
+        cqsa.layer_norm("all.h5:/x")
+    assert np.array_equal(cqsa.layer_norm("part-*.h5:/x"), cqsa.layer_norm(X[:80]))

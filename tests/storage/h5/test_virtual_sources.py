@@ -161,7 +161,7 @@ def test_bits_must_be_marked_as_bfloat16_on_both_sides(marked):
 
 @pytest.mark.parametrize("names", [("block-%b.h5", "x"), ("blocks.h5", "x%b"), (".", "run/x%b")], ids=str)
 @pytest.mark.parametrize("lost", [1, 3])
-def test_a_lost_numbered_source_is_named(names, lost, caplog):
+def test_a_lost_numbered_source_is_named(names, lost):
     space = h5s.create_simple(X.shape, (h5s.UNLIMITED, 4))
     space.select_hyperslab((0, 0), (h5s.UNLIMITED, 1), (10, 1), (10, 4))
     properties = h5p.create(h5p.DATASET_CREATE)
@@ -173,16 +173,12 @@ def test_a_lost_numbered_source_is_named(names, lost, caplog):
     with h5py.File("all.h5", "a") as file:
         h5d.create(file.id, b"x", h5t.NATIVE_FLOAT, space, properties)
     missing = ":/".join(names).replace("%b", str(lost))
-    if lost == 3:  # the dataset may have been planned with room to grow
-        assert np.array_equal(read("all.h5:/x"), X[:30])
-        assert missing in caplog.text
-        return
     with h5py.File("all.h5") as file:
-        for call in (lambda: read("all.h5:/x"), lambda: read(file["x"]), lambda: cqsa.compare(file["x"], X[:10])):
+        for array in ("all.h5:/x", file["x"], file["x"].astype("f8"), dask.array.from_array(file["x"])):
             with pytest.raises(ArgumentError, match=missing):
-                call()
-        read(dask.array.from_array(file["x"]))
-    assert missing in caplog.text
+                read(array)
+        with pytest.raises(ArgumentError, match=missing):
+            cqsa.compare(file["x"], X[: 10 * lost])
 
 
 @pytest.mark.parametrize(("written", "short"), [((20, 20), None), ((20, 19), None), ((19, 20), 0), ((20, 18), 1)])

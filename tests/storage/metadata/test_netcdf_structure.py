@@ -76,13 +76,15 @@ def test_a_job_over_short_parts_verifies(check_inputs):
     assert cqsa.verify("o.h5", check_inputs=check_inputs).passed
 
 
-def test_short_ids_are_refused_and_a_short_view_gives_a_warning(caplog):
+def test_short_ids_and_a_short_view_are_refused():
     short_file(np.ones((4, 3)), X.shape, dtype="i4")
     with pytest.raises(cqsa.ArgumentError, match="missing integers"):
         cqsa.segments("x.nc:/x")
     with h5py.File("x.nc") as file:
-        assert as_read(file["x"].astype("f8"), (4, 3)).shape == (4, 3)
-    assert "lacks the last records" in caplog.text
+        with pytest.raises(cqsa.ArgumentError, match="lacks the last records"):
+            as_read(file["x"].astype("f8"), (4, 3))
+        with pytest.raises(cqsa.ArgumentError, match="lacks the last records"):
+            np.asarray(cqsa.patches(file["x"].astype("f8"), 1))
 
 
 def test_a_virtual_data_set_maps_the_written_records():
@@ -278,14 +280,15 @@ def test_a_range_that_is_text_does_not_hide_the_labels(caplog):
     assert not caplog.text
 
 
-def test_dask_sees_only_the_written_records_of_h5py_with_a_warning(caplog):
+def test_dask_is_refused_if_it_sees_only_the_written_records_of_h5py():
     short_file(X[:4], X.shape, fill_value=-9.0)
     with xarray.open_dataset("x.nc", engine="h5netcdf", chunks={}) as data:
         assert as_read(data["x"].data, X.shape).shape == X.shape
-    assert "lacks the last records" not in caplog.text
     with h5py.File("x.nc") as file:
-        np.testing.assert_array_equal(as_read(2 * dask.array.from_array(file["x"]), (4, 3)), 2 * X[:4])
-    assert "lacks the last records" in caplog.text
+        with pytest.raises(cqsa.ArgumentError, match=r"lacks the last records.* Pass the dataset itself"):
+            as_read(2 * dask.array.from_array(file["x"]), (4, 3))
+        np.testing.assert_array_equal(as_read(file["x"], X.shape)[:4], X[:4])
+        np.testing.assert_array_equal(as_read(file["x"][...], (4, 3)), X[:4])
 
 
 def test_the_files_of_mfdataset_must_have_one_order_of_stations():

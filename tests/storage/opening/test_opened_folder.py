@@ -1,5 +1,6 @@
 """A file from ``cqsa.open`` keeps referring to the folder in which it was opened."""
 
+import copy
 import os
 import pickle
 import shutil
@@ -120,45 +121,40 @@ def test_renaming_the_working_directory_is_no_change_of_folder(path):
 
 
 @pytest.mark.parametrize("path", ["data.h5", "part-*.h5", "data.zarr"])
-def test_a_folder_with_the_inode_of_a_removed_one_is_used_with_a_warning(path, monkeypatch, caplog):
+def test_a_folder_with_the_inode_of_a_removed_one_is_not_used(path, monkeypatch):
     monkeypatch.setattr(opened, "_working_directory_id", lambda: (1, 1))
     write_runs(os.path.splitext(path)[1])
     file = cqsa.open(path)
     os.chdir(f"../{SECOND}")
     shutil.rmtree(f"../{FIRST}")
-    assert np.array_equal(file.x, -X)
-    [warning] = caplog.messages
-    assert "no longer exists" in warning
+    with pytest.raises(cqsa.StorageError, match="no longer exists"):
+        file["x"]
 
 
 @pytest.mark.parametrize("path", ["data.h5", "part-*.h5", "data.zarr"])
-def test_a_pickle_whose_folder_is_gone_keeps_to_the_working_directory_of_its_first_use(path, caplog):
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda file: pickle.loads(pickle.dumps(file))])
+def test_a_copy_whose_folder_is_gone_does_not_read_the_working_directory(path, duplicate):
     write_runs(os.path.splitext(path)[1])
-    pickled = pickle.dumps(cqsa.open(path))
-    os.chdir("..")
-    os.rename(FIRST, "mounted")
-    os.chdir("mounted")
-    file = pickle.loads(pickled)
-    assert "x" in file
+    file = duplicate(cqsa.open(path))
     os.chdir(f"../{SECOND}")
-    assert np.array_equal(pickle.loads(pickle.dumps(file)).x, X)
-    assert np.array_equal(file.x, X)
-    [warning] = caplog.messages
-    assert warning.endswith("mounted")
+    shutil.rmtree(f"../{FIRST}")
+    for use in (file.__getitem__, file.__contains__):
+        with pytest.raises(cqsa.StorageError, match=r"no longer exists\. Open it again"):
+            use("x")
+    assert np.array_equal(cqsa.open(file.path).x, -X)
 
 
 @needs_posix("renaming the working directory")
-def test_a_file_may_be_edited_after_the_working_directory_was_renamed(caplog):
+def test_a_file_that_was_edited_in_a_renamed_working_directory_is_opened_again():
     write("data.h5", X)
     file = cqsa.open("data.h5")
     os.rename(f"../{FIRST}", "../renamed")
     with h5py.File("data.h5", "a") as writer:
         writer["y"] = 2 * X
     os.utime("data.h5", (1, 1))  # the edit may have kept the time
-    assert np.array_equal(file.y, 2 * X)
-    assert np.array_equal(file.x, X)
-    [warning] = caplog.messages
-    assert "no longer exists" in warning
+    with pytest.raises(cqsa.StorageError, match=r"no longer exists\. Open it again"):
+        file["y"]
+    assert np.array_equal(cqsa.open(file.path).y, 2 * X)
 
 
 @needs_posix("a way to remove the working directory")

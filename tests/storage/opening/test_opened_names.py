@@ -80,12 +80,14 @@ def test_each_part_must_have_the_array(path):
     assert np.array_equal(file.x, X)
 
 
-def test_an_array_that_cannot_be_reached_is_absent_with_a_warning(caplog):
+def test_an_array_that_cannot_be_reached_is_neither_present_nor_absent():
     with h5py.File("in.h5", "w") as file:
         file["x"] = X
         file["far"] = h5py.ExternalLink("missing.h5", "/x")
     file = cqsa.open("in.h5")
-    assert present(file, "x", "far") == ["x"]
+    assert "x" in file
+    with pytest.raises(cqsa.StorageError, match=r"missing\.h5"):
+        present(file, "far")
     os.remove("in.h5")
-    assert "x" not in file
-    assert ["counts as absent" in message for message in caplog.messages] == [True, True]
+    with pytest.raises(cqsa.StorageError, match=r"in\.h5"):
+        present(file, "x")

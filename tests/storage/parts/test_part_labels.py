@@ -1,6 +1,7 @@
 """The labels of all parts are checked where the parts are joined, and compared with those of other inputs."""
 
 import pickle
+from contextlib import nullcontext
 from dataclasses import replace
 
 import h5py
@@ -87,11 +88,12 @@ def test_parts_that_contradict_each_other_are_refused_whatever_comes_first():
         cqsa.open(save(square))[0]
 
 
-def test_unrelated_labels_give_one_warning(caplog):
+def test_unrelated_labels_refuse_a_pattern_but_not_a_list(caplog):
     parts = [part.assign_coords(channel=[f"{name}{i}" for name in "abc"]) for i, part in enumerate(cut(X, 8, 15))]
-    assert np.array_equal(cqsa.open(save(parts)), X)
-    [record] = caplog.records
-    assert "paired by position" in record.message
+    with pytest.raises(ArgumentError, match=r"part-1\.nc:/x has \[a1, b1, c1\] as 'channel'"):
+        cqsa.open(save(parts))[0]
+    assert np.array_equal(cqsa.open([f"part-{number}.nc:/x" for number in range(3)]), X)
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(
@@ -106,19 +108,20 @@ def test_unrelated_labels_give_one_warning(caplog):
 )
 def test_labels_agree_apart_from_rounding(grid, other, agree, caplog):
     first, second = cut(X.assign_coords(channel=grid), 8)
-    cqsa.open(save([first, second.assign_coords(channel=other(grid))]))[0]
-    assert bool(caplog.text) != agree
+    with nullcontext() if agree else pytest.raises(ArgumentError, match="as 'channel'"):
+        cqsa.open(save([first, second.assign_coords(channel=other(grid))]))[0]
+    assert not caplog.text
 
 
-def test_numbering_that_restarts_only_warns(caplog):
+def test_numbering_that_restarts_is_paired_by_position():
     name = save([part.assign_coords(time=range(len(part))) for part in cut(X, 8, 15)])
     for values in (X, X.assign_coords(time=range(24)), X[::-1], name):
-        cqsa.attention(VALUES, name, values)
-    assert "restart in each part" in caplog.text
+        expected = cqsa.attention(VALUES, VALUES, VALUES if values is name else values.values)
+        assert np.asarray(cqsa.attention(VALUES, name, values)) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
-    ("order", "times", "warns"),
+    ("order", "times", "is_refused"),
     [
         ((1, 0, 2), X.time.values, True),
         ((2, 1, 0), X.time.values, True),
@@ -128,10 +131,11 @@ def test_numbering_that_restarts_only_warns(caplog):
         ((0, 1, 2), np.arange(24) // 5, False),
     ],
 )
-def test_labels_that_jump_back_give_a_warning(order, times, warns, caplog):
+def test_labels_that_jump_back_are_refused(order, times, is_refused, caplog):
     parts = cut(X.assign_coords(time=times), 8, 15)
-    cqsa.open(save([parts[number] for number in order]))[0]
-    assert ("jump back" in caplog.text) == warns
+    with pytest.raises(ArgumentError, match="jump back") if is_refused else nullcontext():
+        cqsa.open(save([parts[number] for number in order]))[0]
+    assert not caplog.text
 
 
 @pytest.mark.parametrize("calendar", ["standard", "noleap", "all_leap", "360_day", "julian"])
@@ -156,16 +160,13 @@ def test_each_part_counts_time_from_its_own_origin(calendar, year, caplog):
         (("time", "level", "lat", "lon"), "xarray.open_mfdataset"),
     ],
 )
-def test_the_layout_is_named_along_which_the_parts_continue(dims, advice, ends, caplog):
+def test_the_layout_is_named_along_which_the_parts_continue(dims, advice, ends):
     axes = {"time": pd.date_range("2021-01-01", periods=8), "level": [1, 2], "lat": [0.5, 1.5], "lon": [3, 4, 5]}
     field = xarray.DataArray(np.zeros([len(axes[name]) for name in dims]), {n: axes[n] for n in dims}, dims, "x")
     name = save([part.transpose(*dims) for part in cut(field.transpose("time", ...), *ends)])
-    try:
+    with pytest.raises(ArgumentError) as refusal:
         cqsa.open(name)[0]
-        [message] = caplog.messages
-    except ArgumentError as error:  # the parts differ in shape
-        message = str(error)
-    assert advice in message
+    assert advice in str(refusal.value)
 
 
 def test_the_sources_of_a_virtual_data_set_have_labels_too():

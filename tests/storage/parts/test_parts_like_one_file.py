@@ -65,15 +65,18 @@ class Outcome(NamedTuple):
 
 def outcome_of(reader, name, case, caplog):
     caplog.clear()
-    with caplog.at_level(logging.WARNING, "cqsa_arrays"):
+    with caplog.at_level(logging.INFO, "cqsa_arrays"):
         try:
-            return Outcome(reader(name, case), caplog.text)
+            result = reader(name, case)
         except cqsa.CqsaError as error:
-            return Outcome(None, f"{caplog.text}{error}")
+            return Outcome(None, str(error))
+    # A list, and the names of parts without labels, get only a remark on how they are joined.
+    told = [record for record in caplog.records if record.levelno > logging.INFO or "joined" in record.message]
+    return Outcome(result, "\n".join(record.message for record in told))
 
 
 def run_case(change, container, seed, caplog):
-    """Return how often the parts gave the same result, a refusal or a warning."""
+    """Return how often the parts gave the same result, a refusal or a remark."""
     case = labelled_parts.random_case(np.random.default_rng(seed), container)
     afterwards = change(case)
     whole = labelled_parts.write_whole(case)
@@ -93,7 +96,9 @@ def run_case(change, container, seed, caplog):
             continue
         assert (case.culprit or case.stems[case.victim]) in actual.messages, summary
         assert expected.result is not None or actual.result is None, summary
-        reached["refused" if actual.result is None else "warned"] += 1
+        if container in labelled_parts.PATTERNS and change is not labelled_parts.number_in_hexadecimal:
+            assert actual.result is None, summary
+        reached["refused" if actual.result is None else "remarked"] += 1
     return reached
 
 

@@ -1,4 +1,4 @@
-"""A pattern drops nothing and adds nothing in silence, and says if its order is in doubt."""
+"""A pattern drops nothing and adds nothing in silence, and notes if its order is in doubt."""
 
 import os
 from pathlib import Path
@@ -71,21 +71,37 @@ def test_a_pattern_of_results_is_read(caplog):
     assert cqsa.open("results/*.npy")[...] == pytest.approx(cqsa.layer_norm(X))
     assert not caplog.text
     cqsa.layer_norm("results/*.npy", out="results/all.npy")
-    assert len(cqsa.open("results/*.npy")[...]) == 2 * len(X)
-    assert "all.npy:out was computed from the part" in caplog.text
+    with pytest.raises(ArgumentError, match=r"all\.npy:out, a result that was computed from other parts"):
+        cqsa.open("results/*.npy")[...]
 
 
-@pytest.mark.parametrize("extra", ["copy", "result", "virtual"])
-def test_other_repeats_give_a_warning(extra, caplog, capsys):
+def test_a_series_of_results_is_read_but_not_with_the_data_that_began_it(caplog):
+    np.save("step-0.npy", X)
+    steps = [cqsa.layer_norm(f"step-{number}.npy", out=f"step-{number + 1}.npy")[...] for number in range(3)]
+    assert np.array_equal(cqsa.open("step-[1-9].npy"), np.concatenate(steps))
+    with pytest.raises(ArgumentError, match=r"step-1\.npy:out, a result .* pass a list"):
+        cqsa.open("step-*.npy")[...]
+    assert np.array_equal(cqsa.open(["step-0.npy", "step-[1-9].npy"]), np.concatenate([X, *steps]))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("extra", ["copy", "result", "virtual", "link"])
+def test_other_repeats_are_refused_unless_they_are_listed(extra, caplog, capsys):
     pattern = save_parts(X, (10, 14), "npy" if extra == "result" else "h5")
     if extra == "copy":
         assert run_without_trial(capsys, "convert", "part-0.h5:/x", "-o", "part-more.h5").code == 0
     elif extra == "result":
         cqsa.layer_norm("part-0.npy", out="part-more.npy")
-    else:
+    elif extra == "virtual":
         join_virtually("part-more.h5", X, (10, 14))
-    cqsa.open(pattern)
-    assert "part-more" in caplog.text
+    else:
+        os.link("part-0.h5", "part-more.h5")
+    with pytest.raises(ArgumentError, match=r"part-more.* use a pattern that does not match it"):
+        cqsa.layer_norm(pattern)
+    assert np.array_equal(cqsa.open(pattern.replace("*", "?")), X)
+    listed = cqsa.open([pattern.replace("*", "?"), pattern.replace("*", "more")])
+    assert len(listed[...]) == len(X) + (len(X) if extra == "virtual" else 10)
+    assert not caplog.text
 
 
 def test_stores_and_folders_without_the_array_are_named(caplog):
@@ -93,16 +109,42 @@ def test_stores_and_folders_without_the_array_are_named(caplog):
         zarr.create_array(f"day-{number}.zarr", name=name, data=X)
     os.mkdir("logs")
     for pattern in ("day-*.zarr/x", "*/x"):
-        caplog.clear()
-        assert cqsa.open(pattern).shape == (48, 4)
-        assert "day-1.zarr has no match" in caplog.text
+        with pytest.raises(ArgumentError, match=r"day-1\.zarr without a match .*pass a list"):
+            cqsa.layer_norm(pattern)
+    assert np.array_equal(cqsa.open(["day-0.zarr/x", "day-2.zarr/x"]), np.concatenate([X, X]))
     with pytest.raises(ArgumentError, match=r"the part day-1\.zarr has no /x.*pass a list"):
         cqsa.open("day-*.zarr:/x")
-    caplog.clear()
     for _ in range(2):
         cqsa.layer_norm("*[02t].zarr/x", out="out.zarr", options=cqsa.Options(overwrite=True))
-    cqsa.open("*[02t].zarr/x")
+    cqsa.layer_norm("day-0.zarr/x", out="day-0-result.zarr")
+    assert np.array_equal(cqsa.open("*[02t].zarr/x"), np.concatenate([X, X]))
     assert not caplog.text
+
+
+@pytest.mark.parametrize("pattern", ["run-*/x.npy", "*/x.npy"])
+def test_a_folder_without_the_file_counts_if_its_name_is_like_the_others(pattern):
+    for folder, rows in (("run-0", X[:10]), ("run-2", X[10:])):
+        os.mkdir(folder)
+        np.save(f"{folder}/x.npy", rows)
+    os.mkdir("run-logs")
+    assert np.array_equal(cqsa.open(pattern), X)
+    os.mkdir("run-1")
+    with pytest.raises(ArgumentError, match="run-1 without a match"):
+        cqsa.open(pattern)[0]
+
+
+@pytest.mark.parametrize("combine", [lambda ids, keep: ids & keep, lambda ids, keep: ~(cqsa.causal() & keep | ids)])
+def test_the_pattern_of_a_mask_beside_labelled_ids_leaves_out_the_old_output(combine):
+    keep = np.arange(len(X)) % 3 > 0
+    for number, flags in enumerate(np.split(keep, 2)):
+        np.save(f"keep-{number}.npy", flags)
+    ids = np.arange(len(X)) // 6
+    shuffled = pd.Series(ids).sample(frac=1, random_state=0)
+    x = pd.DataFrame(X)
+    for _ in range(2):
+        mask = combine(cqsa.segments(shuffled), "keep-*.npy")
+        result = cqsa.attention(x, x, x, mask=mask, out="keep-result.npy", options=cqsa.Options(overwrite=True))
+    assert result[...] == pytest.approx(cqsa.attention(X, X, X, mask=combine(cqsa.segments(ids), keep)))
 
 
 def test_a_pattern_skips_the_scripts_of_its_own_job():
@@ -127,17 +169,17 @@ def test_a_conversion_names_an_array_that_only_later_parts_have(capsys, caplog):
     assert "/v of" in caplog.text
 
 
-def test_a_name_that_the_shell_has_expanded_is_not_dropped(capsys, caplog):
+def test_a_name_that_the_shell_has_expanded_is_not_dropped(capsys):
     save_parts(X, (10, 14), "npy")
     command = ["log-sum-exp", "--q", "part-0.npy", "--k", "part-0.npy"]
     outcome = run_without_trial(capsys, *command, "part-1.npy", "-o", "out.h5")
     assert (outcome.code, "part-1.npy follows part-0.npy" in outcome.err) == (2, True)
     outcome = run_without_trial(capsys, *command, "part-1.npy", "part-0.npy", "-o", "out.h5")
     assert (outcome.code, "put the pattern in quotes" in outcome.err) == (2, True)
-    # The same words continue a job, which an earlier release may have begun with them.
+    # The same words do not continue a job either.
     assert run_without_trial(capsys, *command, "-o", "out.h5", "--prepare").code == 0
-    assert run_without_trial(capsys, *command, "part-1.npy", "-o", "out.h5").code == 0
-    assert "part-1.npy is not read" in caplog.text
+    outcome = run_without_trial(capsys, *command, "part-1.npy", "-o", "out.h5")
+    assert (outcome.code, "part-1.npy follows part-0.npy" in outcome.err) == (2, True)
 
 
 @pytest.mark.parametrize("kind", [list, tuple])
