@@ -49,6 +49,16 @@ def place_of(path: str, name: str) -> str:
     return path if name == WHOLE_FILE else f"{path}:{name}"
 
 
+def attributes_time_ns(path: str) -> int | None:
+    """Return when the attributes of a Zarr 2 array were written, or 0 if it has none. None for any other ``path``."""
+    if not path.endswith(".zarray"):
+        return None
+    try:
+        return os.stat(os.path.join(os.path.dirname(path), ".zattrs")).st_mtime_ns
+    except OSError:
+        return 0
+
+
 def _with_earlier_types(cls: Class) -> Class:
     """Decorate ``StoredArray``, so that it reads pickles with a number as ``encoding``, or a flag as ``quirks``."""
     set_state = cls.__setstate__  # type: ignore[attr-defined]
@@ -144,6 +154,8 @@ class StoredArray:
     """Whether the user has passed a layout for its parts, and so has chosen the axis along which they are joined."""
     calendar: str = field(default="", compare=False)
     """The attribute ``calendar`` of times, for a copy. Its ``units`` name only the calendars of models."""
+    attributes_mtime_ns: int | None = field(default=None, compare=False)
+    """The time of the file in which a Zarr 2 array has its attributes; see ``attributes_time_ns``."""
 
     @property
     def has_parts(self) -> bool:
@@ -250,7 +262,9 @@ class StoredArray:
             except OSError as error:
                 raise StorageError(f"{file.label}: {error.strerror}. The file is no longer accessible.") from error
             is_replaced = inodes and file.file_inode not in (0, status.st_ino)
-            if is_replaced or (status.st_size, status.st_mtime_ns) != (file.file_size, file.file_mtime_ns):
+            is_written = (status.st_size, status.st_mtime_ns) != (file.file_size, file.file_mtime_ns)
+            has_new_attributes = file.attributes_mtime_ns not in (None, attributes_time_ns(file.path))
+            if is_replaced or has_new_attributes or is_written:
                 raise StorageError(f"{file.label}: the file has changed since it was opened. Open it again.")
 
     def unchanged_part(self, number: int, *, inodes: bool = False) -> StoredArray:

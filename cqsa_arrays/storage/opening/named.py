@@ -18,6 +18,7 @@ from ..disk_array import DiskArray, dataset_in
 from ..flat import raw
 from ..images.formats import TIFF, convert_advice, format_of_file
 from ..layout import TOKENS_FIRST, Layout
+from ..parts.bounds import with_unit_of_bounds
 from ..parts.joining import joined
 from ..parts.outputs import UNWANTED_MATCH_ADVICE, is_made_from, is_result, with_results_marked
 from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, matches, other_order
@@ -105,6 +106,7 @@ class Opener(NamedTuple):
         if any(patterns):
             parts = with_results_marked(parts, patterns, self.locking)
             parts = _with_repeats_marked(parts, patterns)
+        parts = [with_unit_of_bounds(part, self.locking) for part in parts]
         array = joined(parts, absolute_path(folder), pattern, self.argument, is_grid=self.layout is TOKENS_FIRST)
         return DiskArray(replace(array, has_given_layout=isinstance(self.layout, str)), self.locking)
 

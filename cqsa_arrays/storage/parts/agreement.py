@@ -18,7 +18,7 @@ from ..metadata.labels import check_positions, first_unequal_labels, position_wa
 from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_in_file, labels_of_axis
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
-from .categories import warn_of_different_categories
+from .categories import joined_codes
 from .coordinates import JoinedCoordinate, Piece, joined_coordinate, pieces_by_axis
 from .joining import layout_advice
 
@@ -78,7 +78,7 @@ class PartLabels:
             if part.has_parts:
                 PartLabels(self._locking).check(part, argument)
         _check_labels(array, self._pieces_of(array), argument, self._locking)
-        warn_of_different_categories(array, self._locking)
+        joined_codes(array, argument, self._locking)  # raises if their categories contradict each other
         self._checked.add(choice)
 
     def _pieces_of(self, array: StoredArray) -> list[list[Piece]]:

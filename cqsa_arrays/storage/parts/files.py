@@ -12,11 +12,12 @@ import numpy as np
 from ...system.errors import CqsaError, StorageError
 from ..integrity.byte_samples import spread_offsets
 from ..integrity.content import BLOCK_TOKENS, BLOCKS, Check, full_hash, never_stop, sampled_hash, spread_hash
-from ..integrity.file_state import Change, FileState, state_at, warn_of_doubt, with_part_samples
+from ..integrity.file_state import Change, FileState, state_at, with_part_samples
 from ..opening.inspection import Locking, inspect_array
 from ..rawfile import RawFile
 from ..source import Source
 from ..stored_array import JOINED, VIRTUAL, StoredArray
+from .bounds import with_unit_of_bounds
 from .joining import Span, token_spans
 from .origins import counted_from
 
@@ -55,7 +56,6 @@ class PartFiles:
         self._described_again: dict[int, StoredArray] = {}
         self._expected: Sequence[PartContent] = ()
         self._states: list[list[FileState]] = []
-        self._has_warned = False
 
     def part(self, number: int) -> StoredArray:
         """Return a part as it is read: with the axes of the whole array, if it is a span of its tokens."""
@@ -108,16 +108,12 @@ class PartFiles:
         for number, states in enumerate(self._with_samples(self.states())):
             part = self.array.parts[number]
             change = max(map(_change_of, part.files, self._states[number], states))
-            if change is Change.CERTAIN:
+            if change is Change.CERTAIN or (change is Change.POSSIBLE and self._expected[number].full is None):
                 raise _changed_error(part)
             if change is Change.NONE:
                 continue
             self._check_content(number, interrupted)
             self._states[number] = states
-            is_proven = self._expected[number].full or all(state.is_fully_sampled for state in states)
-            if not (is_proven or self._has_warned):
-                self._has_warned = True
-                warn_of_doubt(part.place, change)
 
     def _with_samples(self, states: list[list[FileState]]) -> list[list[FileState]]:
         files = sum(map(len, states))
@@ -138,7 +134,7 @@ class PartFiles:
                 now = now.as_written()
             now = now.with_quirks(before.quirks)
             if self.array.kind == JOINED:
-                now = counted_from(now, self.array.time_unit)
+                now = counted_from(with_unit_of_bounds(now, self._locking), self.array.time_unit)
             is_same_form = (now.shape, now.dtype, now.offset) == (before.shape, before.dtype, before.offset)
             as_read = now if self.spans is None else self.array.oriented(now)
             if is_same_form and self._content(as_read, expected.full is not None, interrupted) == expected:
@@ -222,7 +218,7 @@ def _state(stored: StoredArray) -> FileState:
 def _change_of(file: StoredArray, before: FileState, now: FileState) -> Change:
     change = now.change_since(before)
     if file.kind == VIRTUAL:  # its file holds only mappings, which are not read again
-        return min(change, Change.POSSIBLE)
+        return min(change, Change.METADATA)
     return change
 
 

@@ -15,7 +15,7 @@ from ...system.wording import Choice, Phrase
 from ..dtypes import common_dtype
 from ..layout import LAYOUTS, transposing_advice
 from ..metadata.encoding import Encoding
-from ..metadata.quantities import Agreement, agreement, check_units
+from ..metadata.quantities import check_units
 from ..stored_array import JOINED, StoredArray
 from .origins import conversion_advice, counted_from, shared_time_unit
 from .placement import Placement, Runs, whole
@@ -44,7 +44,7 @@ def joined(
     model = _usual_part(filled)
     for part in filled:
         _check_alike(part, model, argument)
-    time_unit = shared_time_unit(filled, argument) if _units_contradict(filled) else None
+    time_unit = shared_time_unit(filled, argument)
     units = common_units(filled, argument) if time_unit is None else filled[0].units
     parts = [counted_from(part, time_unit) for part in parts]
     filled = [part for part in parts if 0 not in part.shape]
@@ -105,12 +105,6 @@ def with_encodings(array: StoredArray, change: Callable[[Encoding], Encoding]) -
 def unreadable_part(parts: Sequence[StoredArray]) -> str | None:
     """Return why the first unreadable part cannot be read; None if all can."""
     return next((f"in {part.place}, {part.unreadable}" for part in parts if part.unreadable), None)
-
-
-def _units_contradict(parts: Sequence[StoredArray]) -> bool:
-    """Whether ``common_units`` would refuse ``parts``. It accepts others as they are, and so have stored jobs."""
-    counts = Counter(part.units for part in parts if part.units is not None)
-    return any(agreement(units, usual) is Agreement.DIFFERENT for usual, _ in counts.most_common(1) for units in counts)
 
 
 def common_units(parts: Sequence[StoredArray], argument: str) -> str | None:
