@@ -147,7 +147,8 @@ def _opened(array: Any, argument: str, layout: str | None, request: Request) -> 
     options = request.options
     output = os.fspath(request.out) if isinstance(request.out, (str, os.PathLike)) else None
     if isinstance(array, DiskArray):
-        return Opener(argument=argument, output=output).without_output(array)
+        array = Opener(argument=argument, output=output).without_output(array)
+        return array if layout is None else array.with_given_layout()
     if is_dataset(array):
         virtual = virtual_array(array, argument, layout, follow_links=options.follow_links)
         return array if virtual is None else virtual
