@@ -44,7 +44,7 @@ from ..metadata.times import time_unit
 from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..opening.signatures import first_bytes
 from ..source import Source, TokenSource
-from ..stored_array import WHOLE_FILE, StoredArray
+from ..stored_array import WHOLE_FILE, StoredArray, attributes_time_ns
 from .version import require_zarr_3
 
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
@@ -268,6 +268,7 @@ def stored(
         path=absolute_path(file), name=name, shape=tuple(array.shape), layout=axes,
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
+        attributes_mtime_ns=attributes_time_ns(file),
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
         units=stated_unit(array.attrs), unapplied_type=unapplied_type(array, dtype, encoding),
         time_unit=time_unit(array.attrs), calendar=stated_calendar(array.attrs),
