@@ -226,6 +226,7 @@ class StoredCall:
     by_numba: bool
     dtype: np.dtype  # the dtype of the inputs
     locking: Locking
+    is_widened: bool  # the inputs were read as float64, for a result of that dtype
     arrays: StoredArrays = field(default_factory=dict)
 
     def array(self, name: str) -> DiskArray:
@@ -248,7 +249,8 @@ class StoredCall:
 
     def computation(self, stack: ExitStack) -> Computation:
         """Return what was computed, with open inputs that ``stack`` closes."""
-        inputs = promoted(_sources(self.arrays, stack), self.reduction)
+        min_dtypes = [self.dtype] if self.is_widened else []
+        inputs = promoted(_sources(self.arrays, stack), self.reduction, *min_dtypes)
         return Computation(self.reduction, inputs, self.attention, self.device, self.by_numba)
 
     def output_names(self) -> list[str]:
@@ -319,12 +321,14 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
     # The plan only tells how the result was computed: the device, the kernel and the type of the inputs.
     plan = {}
     dtype = SUPPORTED["float64"]
+    is_widened = False
     with suppress(KeyError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged
         plan = {**json.loads(str(attributes["plan"]))}
         dtype = SUPPORTED[plan["problem"][reduction.inputs[0].name]["dtype"]]
+        is_widened = dtype.name == plan["problem"]["result"]["dtype"] == "float64"
     device = str(attributes.get(MOVED_TO, plan.get("device", "")))
     by_numba = NUMBA in str(plan.get("arithmetic", "")).split()
-    return StoredCall(path, reduction, attention, inputs, records, device, by_numba, dtype, locking)
+    return StoredCall(path, reduction, attention, inputs, records, device, by_numba, dtype, locking, is_widened)
 
 
 def opened_inputs(

@@ -76,7 +76,7 @@ def linear(
         Where to compute, as for `attention`.
     dtype : dtype_like, optional
         The floating-point dtype of the result. The default is the common dtype of the inputs. The computation uses
-        float64 if the inputs need it, and float32 otherwise.
+        float64 if the inputs need it or this is float64, and float32 otherwise.
     out : array or path, optional
         An array to fill, or the path of a new file, as for `attention`. A file contains the result as /out.
     options : Options, optional
@@ -381,7 +381,7 @@ def map_rows(
     dtype : dtype_like, optional
         The dtype of the result. The default is the dtype that the function returns, with two exceptions: floats are
         stored in 16 bits if all arrays are 16-bit floats, and integers are stored as int64. An integer that does not
-        fit in the dtype raises an error.
+        fit in the dtype raises an error. With "float64", the function gets all floats as float64.
     out, options : optional
         As for `linear`.
 
@@ -436,6 +436,9 @@ def _rotated(keywords: Any, split_heads: int | None) -> Linear:
 def _with_norm(layer: Dense, norm: str | None, eps: float, arrays: Mapping[str, Any]) -> Dense:
     """Return ``layer`` with the norm of its input, if the call asks for one."""
     if norm is None and arrays["norm_weight"] is None and arrays["norm_bias"] is None:
+        if eps != 1e-5:  # the default
+            remedy = 'Pass norm="layer" or norm="rms", or leave eps out.'
+            raise ArgumentError("eps", shown(eps), "a norm", remedy, sentence="it has no effect without norm")
         return layer
     return replace(layer, norm=_one_of(norm, "norm", ("layer", "rms")), eps=_checked_number(eps, "eps", 0))
 

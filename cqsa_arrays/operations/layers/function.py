@@ -21,6 +21,7 @@ from ...calls.open_inputs import open_inputs
 from ...calls.out_arrays import given_arrays, with_disk_targets
 from ...calls.prepare import checked_request
 from ...calls.request import Request, unfinished_job
+from ...calls.wide_output import asks_for_float64
 from ...planner import Problem
 from ...planner.groups import ROWS
 from ...planner.kernel import GpuCode, InputBlock, Slots
@@ -243,9 +244,9 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
 
     with ExitStack() as stack:
         merged_request, _ = merged_batches(request)
-        _, inputs, _ = open_inputs(checked_request(merged_request), stack)
+        opened, inputs, _ = open_inputs(checked_request(merged_request), stack)
         gpus = resolve_devices(request.device, gpu_of_arrays(inputs, out), planned=True)
-        samples = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS))
+        samples = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS), in_float64=asks_for_float64(opened))
         result = _trial_result(reduction, samples, gpus[0].index if gpus else None)
 
     # ``dtype`` is the type of the reduction's results, and ``request.dtype`` the float type of the output.
@@ -256,7 +257,7 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         dtype = integer_dtype
     elif request.dtype is None and out is None and result.dtype != compute_dtype(inputs["array0"].dtype):
         # By default the output has the type of the inputs, even 16 bits. But this function returns another type.
-        request = replace(request, dtype=result.dtype)
+        request = replace(request, dtype=result.dtype).with_state(has_implied_dtype=True)
     # The fingerprint lets a durable job notice that it is continued with another function.
     code_and_result = _code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
     reduction = replace(
@@ -294,14 +295,15 @@ def _conversion_advice(result: object, library: str) -> str:
     return f"Return {library}.asarray(result)."
 
 
-def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
-    """Return the first rows of each input, in its stored type. 16-bit floats are widened to float32."""
+def _trial_rows(inputs: Inputs, count: int, *, in_float64: bool) -> list[np.ndarray]:
+    """Return the first rows of each input, in its stored type. Floats are widened to float32 or float64."""
     samples = []
     for name, source in inputs.named.items():
         stored = np.dtype(as_given(source).dtype.name)
         rows = read_tokens(source, 0, 0, np.arange(min(count, source.shape[2])))
         _check_integers(name, rows, stored.name)
-        rows = rows.astype(stored if stored.kind in "biu" else compute_dtype(stored))
+        floats = "float64" if in_float64 else compute_dtype(stored)
+        rows = rows.astype(stored if stored.kind in "biu" else floats)
         samples.append(rows if "d" in source.layout.name else rows[:, 0])
     return samples
 
