@@ -15,7 +15,7 @@ from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
 from .storage import as_floats, read_whole
-from .storage.opening.meanings import meaning_of
+from .storage.opening.meanings import meaning_of, refuse_missing_entries
 from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
@@ -61,6 +61,7 @@ def table(values: Any) -> Table:
     """
     warn_of_shuffled_rows({"values": values})
     given = read_whole(values, "values")
+    refuse_missing_entries(values, "values")
     numbers = given if given.dtype == bool else as_floats(given, "values", _LARGEST)
     if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."

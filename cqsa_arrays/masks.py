@@ -28,6 +28,7 @@ from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
 from .storage.opening.advice import COLUMN_OF_IDS, segment_advice
 from .storage.opening.integer_blocks import blocks_of, opened_integers
+from .storage.opening.meanings import refuse_missing_entries
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 from .system.untraced import untraced
@@ -446,6 +447,7 @@ def _ids(ids: Any, argument: str) -> RunsOfIds:
     if isinstance(ids, RunsOfIds):  # from a recipe that a release before 0.11 has pickled
         return ids
     warn_of_shuffled_rows({argument: ids})
+    refuse_missing_entries(ids, argument)
     remedy = segment_advice(argument)
     if isinstance(ids, (str, os.PathLike)):  # NumPy would number the name of the file
         remedy = f"Read the labels from their file into an array. {remedy}"

@@ -1,6 +1,7 @@
 """The columns of AnnData that are groups of two arrays, of which neither has a meaning alone.
 
-A categorical column has ``codes``, which are indices into its ``categories``.
+A categorical column has ``codes``, which are indices into its ``categories``. A nullable one has ``values``, and a
+``mask`` that is true for the missing ones.
 """
 
 from __future__ import annotations
@@ -42,6 +43,26 @@ def codes_of(variable: FileVariable, argument: str) -> Codes | None:
         block_length = max(1, BLOCK_BYTES // np.dtype(categories.array.dtype).itemsize)
         blocks = (read((block.slice,)).tolist() for block in Range(0, count).split(block_length))
         return Codes(place, tuple(_decoded(category) for block in blocks for category in block))
+
+
+def refuse_masked_values(variable: FileVariable, argument: str) -> None:
+    """Raise ArgumentError if ``variable`` has the values of a nullable column, and its mask hides any of them."""
+    place = f"{variable.file}:{variable.path}"
+    with read_errors(f"the mask of {place}", ...):
+        if len(variable.shape) != 1 or "encoding-type" not in variable.attributes():
+            return
+        mask = variable.at(posixpath.join(posixpath.dirname(variable.path), "mask"))
+        if mask is None or mask.shape != variable.shape:
+            return
+        read = mask.reader()
+        if not any(read((block.slice,)).any() for block in Range(0, mask.shape[0]).split(BLOCK_BYTES)):
+            return
+    sentence = f"{place} belongs to a nullable column, and has placeholders for its missing entries"
+    remedy = (
+        "Load the column with anndata.io.read_elem, and pass, or save with np.save and name,"
+        " column.to_numpy(float, na_value=np.nan). For ids or a mask, choose another type and na_value."
+    )
+    raise ArgumentError(argument, "missing entries", "a value for each", remedy, sentence=sentence)
 
 
 def _decoded(category: object) -> object:

@@ -191,9 +191,8 @@ def test_a_part_without_categories_suits_any(caplog):
 
 def by_names(query_donors, key_donors):
     """Return the result in which each cell sees those of its donor."""
-    return cqsa.attention(
-        X[:20], X[20:], X[20:], mask=np.resize(query_donors, 20)[:, None] == np.resize(key_donors, 20)
-    )
+    is_same = np.resize(query_donors, 20)[:, None] == np.resize(key_donors, 20)
+    return cqsa.attention(X[:20], X[20:], X[20:], mask=is_same)
 
 
 @pytest.mark.parametrize("suffix", ["h5ad", "zarr", "zarr.zip"])

@@ -241,7 +241,7 @@ def test_a_job_keeps_the_shift_of_bounds():
     os.utime("b-2.nc", ns=(0, 10**9))
     assert source.files.unchanged_part(1).encoding.time_shift == 31
     source.close()
-    assert_job(bounds, *["b-*.nc:/time_bnds"] * 3, score=cqsa.gaussian(0.1))
+    assert_job(bounds.astype(float), *["b-*.nc:/time_bnds"] * 3, score=cqsa.gaussian(0.1))
 
 
 def test_the_refusal_names_the_part_with_the_rarer_step():
