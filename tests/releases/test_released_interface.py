@@ -145,6 +145,7 @@ def test_plans_keep_their_json_keys(unpack, release):
     "299b0d4",
     "ccb3ea6",
     "ebf2623",
+    "07c8cddf",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):

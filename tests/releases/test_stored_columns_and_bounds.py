@@ -11,7 +11,7 @@ from store_release import stopped_at
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-RELEASES = ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623"]
+RELEASES = ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf"]
 
 
 def load(path):

@@ -25,7 +25,9 @@ def mode_of(file):
     return plan["arithmetic"]
 
 
-@by_release("e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623")
+@by_release(
+    "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf"
+)
 @pytest.mark.parametrize("name", JOBS)
 def test_resume_and_verify(unpack, capsys, release, name):
     unpack(f"{release}-cpu-modes", name)

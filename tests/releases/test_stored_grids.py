@@ -20,7 +20,14 @@ from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.verification.partial import verify_partial
 
-JOBS_BY_RELEASE = {"d7eaeb2": JOBS_OF_0_7, "389a88d": JOBS, "299b0d4": JOBS, "ccb3ea6": JOBS, "ebf2623": JOBS}
+JOBS_BY_RELEASE = {
+    "d7eaeb2": JOBS_OF_0_7,
+    "389a88d": JOBS,
+    "299b0d4": JOBS,
+    "ccb3ea6": JOBS,
+    "ebf2623": JOBS,
+    "07c8cddf": JOBS,
+}
 EVERY_JOB = [
     pytest.param(release, name, marks=marks_of(release)) for release, jobs in JOBS_BY_RELEASE.items() for name in jobs
 ]

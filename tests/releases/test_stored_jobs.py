@@ -39,6 +39,7 @@ SAME_BITS = {
     "299b0d4",
     "ccb3ea6",
     "ebf2623",
+    "07c8cddf",
 }
 RESUME = ["resume", "out.h5", "--quiet"]
 every_job = pytest.mark.parametrize(

@@ -17,7 +17,17 @@ from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 pytestmark = by_release(
-    "68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623"
+    "68f75de",
+    "e334379",
+    "9495188",
+    "07f6aac",
+    "52b292f",
+    "d7eaeb2",
+    "389a88d",
+    "299b0d4",
+    "ccb3ea6",
+    "ebf2623",
+    "07c8cddf",
 )
 
 

@@ -27,7 +27,7 @@ def test_masks_and_scores_give_the_results_of_their_release(release):
         np.testing.assert_allclose(attend(name, value), expected, atol=1e-13)
 
 
-@pytest.mark.parametrize("release", ["30536861"])
+@pytest.mark.parametrize("release", ["30536861", "07c8cddf"])
 def test_arguments_with_labels_or_offsets_give_the_results_of_their_release(release):
     cases = pickle.loads((STORED / f"{release}-labelled.pickle").read_bytes())
     for name, (keyword, data, expected) in cases.items():
@@ -46,7 +46,7 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    reworded = ("ebf2623", "d855171", "7d336ff", "83d580b8", "739947ea", "ad568036", "90071422", "30536861")
+    reworded = ("ebf2623", "d855171", "7d336ff", "83d580b8", "739947ea", "ad568036", "90071422", "30536861", "07c8cddf")
     wording = "does not fit in 1 B" if release in reworded else "does not fit 1 B"
     assert wording in str(values["error"])
 
@@ -135,7 +135,15 @@ def assert_contains(now, then):
 
 @pytest.mark.parametrize(
     ("release", "classes"),
-    [("7d336ff", 6), ("83d580b8", 7), ("739947ea", 7), ("ad568036", 7), ("90071422", 7), ("30536861", 7)],
+    [
+        ("7d336ff", 6),
+        ("83d580b8", 7),
+        ("739947ea", 7),
+        ("ad568036", 7),
+        ("90071422", 7),
+        ("30536861", 7),
+        ("07c8cddf", 7),
+    ],
 )
 def test_failed_reports_keep_their_lines_and_keys(release, classes):
     stored = values_of(release)["failed reports"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-NEWEST = "ebf2623"  # of those whose jobs are all stored
+NEWEST = "07c8cddf"  # of those whose jobs are all stored
 # The releases that introduced the job formats 1, 3, 4, 5 and 6.
 FIRST_OF_A_FORMAT = ("dc534db", "2f2028e", "68f75de", "9495188", "07f6aac")
 
