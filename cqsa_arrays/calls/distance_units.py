@@ -17,6 +17,7 @@ from ..storage.metadata.unit_names import split_origin
 from ..storage.opening.adapters import is_plain
 from ..storage.opening.parameters import units_of
 from ..storage.parts.bounds import with_unit_of_bounds
+from ..system.earlier_releases import misread_job_error
 from ..system.errors import ArgumentError
 from .advice import refuse_uncalled
 from .arguments import named_array
@@ -40,9 +41,9 @@ def with_checked_units(request: Request) -> Request:
     try:
         _check(request.score, points)
     except ArgumentError as refusal:
-        if not isinstance(request.out, (str, os.PathLike)) or earlier_job(request) is None:
-            raise
-        logger.warning("the job continues as an earlier release began it, but a new one would be refused: %s", refusal)
+        if isinstance(request.out, (str, os.PathLike)) and earlier_job(request) is not None:
+            raise misread_job_error(os.fspath(request.out), str(refusal).removesuffix(".")) from refusal
+        raise
     return request.with_state(has_checked_units=True)
 
 

@@ -36,7 +36,6 @@ from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
-from .earlier_inputs import zarr_as_begun
 from .earlier_masks import adopt_mask, column_as_begun, condition_of_earlier_call
 from .field_advice import refuse_field
 from .grids import (
@@ -47,7 +46,7 @@ from .grids import (
     presence_of_keys,
     refuse_column_from_patches,
 )
-from .parts import pairs_as_begun, takes_call_layout
+from .parts import takes_call_layout
 from .query_columns import refuse_result_as_column
 from .request import Pending, Request, Scoring, earlier_job
 from .shapes import check_shapes
@@ -199,9 +198,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     if request.bias is not None:
         refuse_column_from_patches(request.bias, "bias")
-        bias = column_as_begun(request.bias, "bias", request)
-        bias = pairs_as_begun(bias, "bias", request)
-        given["bias"] = zarr_as_begun(bias, "bias", request)
+        given["bias"] = column_as_begun(request.bias, "bias", request)
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given
     if request.needs_matching:
@@ -292,8 +289,6 @@ def _open_pairs(
     def open_mask_array(name: str, part: GivenArray) -> TokenSource:
         refuse_column_from_patches(part.array, "mask")
         array = column_as_begun(part.array, name, request)
-        array = pairs_as_begun(array, "mask", request)
-        array = zarr_as_begun(array, name, request)
         if part.is_transposed:  # do not match it by labels, which belong to the other axis
             return open_array(arguments.named_array(array, "mask", None, options), "mask", transposed=True)
         matched = _matched(request, given | {"mask": array})

@@ -15,13 +15,12 @@ from ..scoring.masking.condition import Condition, GivenArray
 from ..scoring.recipes import nested_operands, recipe_of
 from ..storage import DiskArray, MatchedArray, dataset
 from ..storage.grids.patches import Patches
-from ..storage.opening.adapters import EarlierInput, is_dataset, is_plain, virtual_array
+from ..storage.opening.adapters import is_dataset, is_plain, virtual_array
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
 from ..storage.stored_array import JOINED
 from ..system.errors import CqsaError
-from .earlier_inputs import file_as_begun, frame_as_begun, quirks_of_call, zarr_as_begun
 from .masks import with_arrays
 from .request import Request
 from .row_layouts import with_shared_layout
@@ -33,10 +32,7 @@ def takes_call_layout(spec: Input) -> bool:
 
 
 def with_parts_opened(request: Request) -> Request:
-    """Return ``request`` with a DiskArray for each pattern and virtual dataset. Raises as ``dataset``.
-
-    If it continues the job of an earlier release, all its files are read as that release read them.
-    """
+    """Return ``request`` with a DiskArray for each pattern and virtual dataset. Raises as ``dataset``."""
     return _with_pairs_opened(_with_inputs_opened(request))
 
 
@@ -45,7 +41,6 @@ def _with_inputs_opened(request: Request) -> Request:
     given = request.arrays
     if all(map(_cannot_have_parts, given.values())):
         return request
-    quirks = quirks_of_call(request)
     arrays: dict[str, Any] = {}
     row_arrays = []
     opened: dict[object, Any] = {}  # q, k and v are often the same
@@ -55,25 +50,17 @@ def _with_inputs_opened(request: Request) -> Request:
         key = (os.fspath(array) if isinstance(array, (str, os.PathLike)) else id(array)), layout
         if key not in opened:
             opened[key] = _opened(array, spec.name, layout, request)
-            if quirks.affects_files:
-                opened[key] = file_as_begun(opened[key], spec.name, quirks, request)
-            if request.layout is None and takes_call_layout(spec):
-                opened[key] = zarr_as_begun(opened[key], spec.name, request)
         array = opened[key]
         if takes_call_layout(spec):
             row_arrays.append(array)
         has_parts = isinstance(array, DiskArray) and array.stored.has_parts
         if has_parts and spec.along == WHOLE:
             refuse_parts(array.stored, spec.name)
-        if has_parts or isinstance(array, EarlierInput) or (quirks.affects_files and array is not None):
+        if has_parts:
             arrays[spec.name] = array
     if request.k is None and request.layout is None:
         request = with_shared_layout(request, row_arrays)
     for name, array in given.items():
-        if quirks.ignores_attrs_of_frames:
-            plain = frame_as_begun(array, name, request)
-            if plain is not array:
-                arrays[name] = plain
         if isinstance(array, Patches) and isinstance(array.array, DiskArray) and array.array.stored.has_parts:
             parts = _opened(array.array, name, None, request)
             if parts is not array.array:
@@ -124,18 +111,6 @@ def _is_joined(array: Any) -> bool:
         reference = os.fspath(array)
         return isinstance(reference, str) and is_pattern(split_reference(reference)[0])
     return isinstance(array, DiskArray) and array.stored.kind == JOINED
-
-
-def pairs_as_begun(array: Any, argument: str, request: Request) -> Any:
-    """Return the array of a mask or a bias as an earlier release read it, if the request continues its job."""
-    if _cannot_have_parts(array):
-        return array
-    quirks = quirks_of_call(request)
-    if quirks.affects_files:
-        array = file_as_begun(_opened(array, argument, None, request), argument, quirks, request)
-    if quirks.ignores_attrs_of_frames:
-        array = frame_as_begun(array, argument, request)
-    return array
 
 
 def _cannot_have_parts(array: Any) -> bool:

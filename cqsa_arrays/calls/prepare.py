@@ -35,6 +35,7 @@ from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
 from .large_reads import plan_with_large_reads, with_reads
+from .misread_values import refuse_misread_values
 from .netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
 from .open_inputs import open_inputs
 from .options import DEFAULTS
@@ -116,6 +117,8 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
         _warn_of_swapped_axes(request, inputs)
     if request.options.durable:
         arguments.check_durable_inputs(inputs)
+        if not request.resumes:
+            refuse_misread_values(request, inputs)
     outputs = checked_outputs(request, inputs, rows)
     if has_patches(inputs):
         load_gather_loops()

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 
 from ..system.caches import lazy_attribute
-from ..system.earlier_releases import Quirks
 from ..system.errors import ArgumentError, CqsaError, one_line
 from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
@@ -262,11 +261,6 @@ class DiskArray:
         """The same array as the input of a stored job or output, which is not refused for its parts."""
         return self._viewed_as(replace(self.stored, is_recorded=True)) if self.stored.has_parts else self
 
-    def with_quirks(self, quirks: Quirks) -> DiskArray:
-        """The same array, as an earlier release with these ``quirks`` read it."""
-        array = self._viewed_as(self.stored.with_quirks(quirks))
-        return array.as_recorded() if quirks.ignores_labels_of_parts else array
-
     def _viewed_as(self, stored: StoredArray) -> DiskArray:
         view = DiskArray(stored, self.locking, self._is_from_pickle)
         view._part_labels = self._part_labels
@@ -288,8 +282,6 @@ class DiskArray:
 
     def labels(self) -> list[StoredLabels | None]:
         """The labels of each axis. Parts that do not fit the layout have none."""
-        if self.stored.quirks.skips_label_checks:
-            return [None] * self.ndim
         if not self.stored.has_parts:
             return labels_in_file(self.stored, self.locking)
         if not parts_fit(self.stored):

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..system.caches import lazy_attribute
-from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import StorageError
 from ..system.pickles import Class, defaults_for_new_fields, without_stored_bytes
 from ..system.wording import Phrase
@@ -60,15 +59,13 @@ def attributes_time_ns(path: str) -> int | None:
 
 
 def _with_earlier_types(cls: Class) -> Class:
-    """Decorate ``StoredArray``, so that it reads pickles with a number as ``encoding``, or a flag as ``quirks``."""
+    """Decorate ``StoredArray``, so that it reads pickles with a number as ``encoding``."""
     set_state = cls.__setstate__  # type: ignore[attr-defined]
 
     def set_any_state(self: Any, state: list[Any]) -> None:
         set_state(self, state)
         if isinstance(self.encoding, (int, float)):
             object.__setattr__(self, "encoding", Encoding.of_default_fill(self.dtype, self.encoding))
-        if isinstance(self.quirks, bool):  # 0.7.0 only noted whether an earlier release began the job
-            object.__setattr__(self, "quirks", Quirks.of_version("0.6.0") if self.quirks else NO_QUIRKS)
 
     cls.__setstate__ = set_any_state  # type: ignore[attr-defined]
     return cls
@@ -134,8 +131,8 @@ class StoredArray:
     """Whether a stored job or output has it as an input. It is then read whatever its flaws and labels are."""
     written_shape: tuple[int, ...] | None = None
     """The shape that HDF5 stores, if it is a netCDF variable that ends before its unlimited dimension does."""
-    quirks: Quirks = field(default=NO_QUIRKS, compare=False)
-    """How it is read as the input of a job or an output that an earlier release began; see ``with_quirks``."""
+    quirks: object = field(default=None, compare=False)
+    """Unused. Pickles list the fields by position, so it keeps its place."""
     is_grid: bool = field(default=False, compare=False)
     """Whether its parts were joined for patches. Messages about them then speak of axes, and advise no layout."""
     unapplied_type: UnappliedType | None = field(default=None, compare=False)
@@ -180,17 +177,6 @@ class StoredArray:
     def as_written(self) -> StoredArray:
         """Return the array without the records that a short netCDF variable lacks."""
         return self if self.written_shape is None else replace(self, shape=self.written_shape, written_shape=None)
-
-    def with_quirks(self, quirks: Quirks) -> StoredArray:
-        """Return the array and its parts as an earlier release with these ``quirks`` read them."""
-        if not quirks.affects_files:
-            return self
-        encoding = self.encoding and self.encoding.with_quirks(quirks)
-        parts = tuple(part.with_quirks(quirks) for part in self.parts)
-        array = replace(self, encoding=encoding, parts=parts, quirks=quirks)
-        if quirks.ignores_unwritten_records:
-            array = array.as_written()._joined_again()
-        return array
 
     def in_layout(self, layout: Layout) -> StoredArray:
         """Return the array with its axes interpreted as ``layout``, which leaves no doubt about their order."""
@@ -398,7 +384,6 @@ class StoredArray:
         }
         if self.transposed:
             facts["transposed"] = True
-        facts |= self.quirks.marks
         if self.ignored_encoding:
             facts["undecoded"] = True
         if self.encoding is not None and self.encoding.fingerprint:

@@ -15,10 +15,10 @@ from .errors import START_OVER, StorageError
 # A version, the attribute "creator" of an output, or its attribute "versions", whose first entry began it.
 _RELEASE = re.compile(r'(?:cqsa_arrays |\[")?(\d{1,9})\.(\d{1,9})\.')
 
-MARKS = {"as_before": ("ignores_unwritten_records", "ignores_implied_fills", "skips_label_checks")}
+MARKS = {"as_before": ("ignores_unwritten_records", "ignores_implied_fills")}
 """The keys that the record of an input may have, and the quirks of reading files that each stands for.
 
-A later release may begin the last pass of a call. Its output then names no earlier version, and has only these marks.
+Releases before 0.11 wrote them if they began the last pass of an earlier call, whose version the output then lacks.
 """
 
 
@@ -32,14 +32,10 @@ class Quirks:
 
     ignores_encodings: bool = False
     """It read scaled numbers and fill values as they are stored."""
-    ignores_labels_of_parts: bool = False
-    """It took the names and labels of the first part for all parts, and accepted their flaws."""
     ignores_unwritten_records: bool = False
     """It read a netCDF variable that ends before its unlimited dimension without the missing records."""
     ignores_implied_fills: bool = False
     """It read xarray's missing time as data, and netCDF's default fill value too unless HDF5 had filled it in."""
-    skips_label_checks: bool = False
-    """It compared fewer of the labels in files, so today's checks could refuse its inputs."""
     ignores_attrs_of_frames: bool = False
     """It read the fill values in the ``attrs`` of a pandas Series or DataFrame as data."""
     miscopies_coordinates: bool = False
@@ -63,10 +59,8 @@ class Quirks:
         release = int(match[1]), int(match[2])
         return cls(
             ignores_encodings=release < (0, 2),
-            ignores_labels_of_parts=release < (0, 6),
             ignores_unwritten_records=release < (0, 7),
             ignores_implied_fills=release < (0, 7),
-            skips_label_checks=release < (0, 7),
             ignores_attrs_of_frames=release == (0, 7),
             miscopies_coordinates=release == (0, 7),
             has_general_masks_beside_grids=release < (0, 8),
@@ -90,11 +84,6 @@ class Quirks:
         """The entries for the record of an input that is read with these quirks."""
         return {mark: True for mark, names in MARKS.items() if all(getattr(self, name) for name in names)}
 
-    @property
-    def affects_files(self) -> bool:
-        """Whether the release read arrays in files differently."""
-        return bool(self.marks)
-
     def __or__(self, other: Quirks) -> Quirks:
         """Return the quirks that either has."""
         return Quirks(**{name: has_it or getattr(other, name) for name, has_it in asdict(self).items()})
@@ -106,3 +95,8 @@ NO_QUIRKS = Quirks()
 def misread_job_error(out: str, fault: str) -> StorageError:
     """Return the error for the unfinished job of ``out``, which has misread an input as ``fault`` says."""
     return StorageError(f"an earlier release began {out} with a reading that is wrong: {fault}. ", START_OVER)
+
+
+def misread_output_error(out: str, fault: str) -> StorageError:
+    """Return the error for the output ``out``, whose job has misread an input as ``fault`` says."""
+    return StorageError(f"an earlier release computed {out} with a reading that is wrong: {fault}. Compute it again.")

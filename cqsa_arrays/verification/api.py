@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import check_depth, checked_integer, promoted
+from ..calls.earlier_jobs import misreading
 from ..durable import (
     Depth,
     Finder,
@@ -36,7 +37,7 @@ from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.inputs import PAIRS
 from ..storage.integrity import coordinate_hash
-from ..system.earlier_releases import Quirks
+from ..system.earlier_releases import Quirks, misread_output_error
 from ..system.errors import ArgumentError
 from ..system.lost_threads import warns_of_lost_threads
 from ..system.untraced import untraced
@@ -175,6 +176,7 @@ def verify(
     path = os.fsdecode(path)
     warn_of_unfinished_replacement(path)
     call = opened_inputs(path, locking, named, "full" if is_full else "sampled")
+    call.refuse_misreading()
     refuse_unused_places(path, named, call.inputs, call.attention)
     if is_stored_result:
         check_written_by_call(results, call.output_names())
@@ -276,6 +278,13 @@ class StoredCall:
                 remedy = "It has changed: compute it again."
                 raise ArgumentError("path", found, f"{expected}, as its inputs give", remedy, sentence=sentence)
         return sources, arrays
+
+    def refuse_misreading(self) -> None:
+        """Raise StorageError if an earlier release has misread an input. The reference could repeat that mistake."""
+        quirks = Quirks.of_output(describe(self.path, locking=self.locking).attributes)
+        fault = misreading(self.reduction, self.attention, self.arrays, self.inputs, quirks)
+        if fault is not None:
+            raise misread_output_error(self.path, fault)
 
     def check_coordinates(self, outputs: StoredArrays) -> None:
         """Raise StorageError if the inputs no longer have the coordinates that ``outputs`` have copied from them."""

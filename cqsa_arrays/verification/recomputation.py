@@ -34,6 +34,7 @@ def compare_with_device(
     note_unfinished_replacement(os.fspath(path))
     with ExitStack() as stack:
         call = opened_inputs(os.fspath(path), locking)
+        call.refuse_misreading()
         computation = call.computation(stack)
         outputs, arrays = call.outputs(computation, stack)
         verifier = verifier_for(call.reduction)

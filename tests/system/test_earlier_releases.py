@@ -8,15 +8,13 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.metadata.dimensions import stored_labels_of
-from cqsa_arrays.storage.opening.adapters import EarlierInput
 from cqsa_arrays.storage.stored_array import StoredArray
 from cqsa_arrays.system.earlier_releases import NO_QUIRKS, Quirks
 
-OF_NETCDF = {"ignores_unwritten_records", "ignores_implied_fills", "skips_label_checks"}
-OF_0_6 = OF_NETCDF | {"has_general_masks_beside_grids"}
-OF_0_5 = OF_0_6 | {"ignores_labels_of_parts"}
-OF_0_7 = {"ignores_attrs_of_frames", "miscopies_coordinates", "has_general_masks_beside_grids"}
+OF_NETCDF = {"ignores_unwritten_records", "ignores_implied_fills"}
+OF_0_10 = {"is_before_0_11"}
+OF_0_7 = OF_0_10 | {"ignores_attrs_of_frames", "miscopies_coordinates", "has_general_masks_beside_grids"}
+OF_0_6 = OF_0_10 | OF_NETCDF | {"has_general_masks_beside_grids"}
 
 
 def names(quirks):
@@ -25,27 +23,22 @@ def names(quirks):
 
 @pytest.fixture
 def path(tmp_path):
-    """A file whose array "x" has labels along both axes."""
     with h5py.File(tmp_path / "x.h5", "w") as file:
         file["x"] = np.ones((3, 2))
-        for axis, (name, labels) in enumerate({"time": [1.0, 2.0, 3.0], "station": [7, 8]}.items()):
-            file[name] = labels
-            file[name].make_scale(name)
-            file["x"].dims[axis].attach_scale(file[name])
     return tmp_path / "x.h5"
 
 
 @pytest.mark.parametrize(
     ("version", "expected"),
     [
-        ("0.1.0+format1", OF_0_5 | {"ignores_encodings"}),
-        ("0.2.0", OF_0_5),
-        ("", OF_0_5),
+        ("0.1.0+format1", OF_0_6 | {"ignores_encodings"}),
+        ("0.2.0", OF_0_6),
+        ("", OF_0_6),
         ("0.6.0", OF_0_6),
         ("0.7.0", OF_0_7),
-        ("0.8.0", {"leaves_bounds_unmarked"}),
+        ("0.8.0", OF_0_10 | {"leaves_bounds_unmarked"}),
         (cqsa.__version__, set()),
-        ("0.10.0", set()),
+        ("0.10.0", OF_0_10),
         ("1.1.0", set()),
         ("unknown", set()),
     ],
@@ -76,11 +69,4 @@ def test_stored_array_reads_the_flag_that_0_7_pickled(path, flag):
     state = [flag if field.name == "quirks" else getattr(stored, field.name) for field in fields(stored)]
     loaded = StoredArray.__new__(StoredArray)
     loaded.__setstate__(state)
-    assert ("as_before" in pickle.loads(pickle.dumps(loaded)).identity) == flag
-
-
-def test_stored_labels_of_an_open_array_are_hidden_only_by_their_own_quirk(path):
-    with h5py.File(path) as file:
-        assert stored_labels_of(EarlierInput(file["x"], None, Quirks(skips_label_checks=True))) == []
-        time_labels, _ = stored_labels_of(EarlierInput(file["x"], None, Quirks(ignores_implied_fills=True)))
-        assert len(time_labels) == 3
+    assert pickle.loads(pickle.dumps(loaded)) == stored

@@ -40,6 +40,7 @@ from ...system.trace import recorded
 from ...system.units import parse_seconds
 from ..arguments import scratch_directory
 from ..calibration import learn
+from ..earlier_jobs import refuse_misread_job
 from ..earlier_masks import is_other_form
 from ..netcdf_caches import fit_netcdf_caches, kept_cache_bytes
 from ..options import Options
@@ -320,11 +321,13 @@ def resumed(
             moves=moves,
             resumes=True,
         )
-        return request.with_arrays(arrays)
+        request = request.with_arrays(arrays)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         if isinstance(error, CqsaError):  # the library's own errors derive from these types, and say what is wrong
             raise
         raise StorageError(f"{out}.job: its record is damaged ({error!r}). ", START_OVER) from error
+    refuse_misread_job(request, stored_inputs)
+    return request
 
 
 def _with_stored_options(options: Options, stored: Mapping[str, Any]) -> Options:

@@ -5,7 +5,6 @@ The user may name an input. Otherwise the search tries its path relative to the 
 
 from __future__ import annotations
 
-import logging
 import os
 from contextlib import closing
 from dataclasses import dataclass, field, replace
@@ -21,7 +20,7 @@ from ...storage.parts.patterns import is_pattern, matches
 from ...storage.zarr.store import is_store
 from ...system.caches import lazy_attribute
 from ...system.disks import absolute_path, unambiguous_path
-from ...system.earlier_releases import NO_QUIRKS, Quirks
+from ...system.earlier_releases import NO_QUIRKS, Quirks, misread_job_error, misread_output_error
 from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.wording import Call, Phrase, type_phrase
 from ..opening import read_job
@@ -31,8 +30,6 @@ from .earlier_columns import broadcast_column
 from .inputs import KnownInput, describe_input, differences, differences_text, naming_argument
 from .job_inputs import untouched_vector
 from .watch import other_input_error, samples_only_error
-
-logger = logging.getLogger("cqsa_arrays")
 
 Depth = Literal["structure", "sampled", "full"]
 """How much of an input is compared with its record: nothing but the structure, sampled blocks, or everything."""
@@ -74,15 +71,6 @@ class Finder:
         array = self._search(name, stored) if named is None else self._open_named(name, stored, named)
         if stored.parts or stored.patches is not None:
             self._found[key] = array
-        flaw = array.stored.first_flaw
-        if flaw is not None:
-            logger.warning("%s is read as %s records it, but a new call would refuse %s", name, self.out, flaw.found)
-        if array.stored.ignored_encoding:
-            logger.warning(
-                "%s: %s has the attribute %s, which cqsa_arrays 0.1.0 ignored when it began %s. The result is that of"
-                " the stored numbers. If any of them is scaled or missing, compute it again from the variable that"
-                " xarray or netCDF4 decodes", name, array.stored.label, array.stored.ignored_encoding, self.out,
-            )  # fmt: skip
         return array
 
     def _search(self, name: str, stored: KnownInput) -> DiskArray:
@@ -192,12 +180,20 @@ class Finder:
         return NO_QUIRKS if record is None else Quirks.of_version(record.package)
 
     def _as_recorded(self, name: str, array: DiskArray, stored: KnownInput) -> DiskArray:
-        """Return ``array`` with its axes as the record has them, and with the values that it had then."""
+        """Return ``array`` with its axes as the record has them."""
         array = array.as_recorded()
-        array = array_as_begun(array, name, self._quirks | stored.quirks, self.out)
+        self._refuse_short(name, array, stored)
         if array.stored.transposed != stored.transposed:
             array = array.T
         return array.in_layout(Layout(stored.layout)) if array.ndim == len(stored.layout) else array
+
+    def _refuse_short(self, name: str, array: DiskArray, stored: KnownInput) -> None:
+        """Raise StorageError if the job has left out unwritten records. Else the input would only seem changed."""
+        short = next((file for file in array.stored.files if file.written_shape is not None), None)
+        if short is None or not (self._quirks | stored.quirks).ignores_unwritten_records:
+            return
+        error_of = misread_job_error if self.command == "resume" else misread_output_error
+        raise error_of(self.out, f"{name}: the unwritten records of {short.place} were left out")
 
     def _open_named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a dataset is opened at the recorded dataset."""
@@ -276,14 +272,3 @@ def _folder_of_parts(named: str, stored: KnownInput) -> str:
 def _is_listed(stored: KnownInput) -> bool:
     """Whether the record alone says which parts the input has. A virtual dataset says that itself."""
     return bool(stored.parts) and not stored.virtual
-
-
-def array_as_begun(array: DiskArray, name: str, quirks: Quirks, out: str) -> DiskArray:
-    """Return the input ``name`` of ``out`` so that it is read with ``quirks``. Warns if that leaves out records."""
-    short = next((file for file in array.stored.files if file.written_shape is not None), None)
-    if short is not None and quirks.ignores_unwritten_records:
-        logger.warning(
-            "%s is read in the same way as when an earlier release began %s: without the unwritten records of %s, so"
-            " later rows have moved up. A new call reads them as missing", name, out, short.place,
-        )  # fmt: skip
-    return array.with_quirks(quirks)

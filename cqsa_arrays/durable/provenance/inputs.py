@@ -338,7 +338,6 @@ def _describe_parts(files: PartFiles, full: bool, check: Check) -> KnownInput:
     return KnownInput(
         array.layout.name, array.shape, array.dtype.name, size, sample, whole_hash, hints=hints,
         transposed=array.transposed, virtual=array.kind != JOINED, parts=parts,
-        quirks=Quirks.of_marks(array.identity),
     )  # fmt: skip
 
 
@@ -386,7 +385,6 @@ def describe_input(source: Source, *, full: bool = False, check: Check = never_s
         hints=hints,
         transposed="transposed" in identity,
         spread=spread_hash(hashed, check) or None,
-        quirks=Quirks.of_marks(identity),
     )
 
 

@@ -287,7 +287,6 @@ class InputWatch:
                 path, dataset, layout=known.opening_layout, locking=self.locking,
                 argument=known.opening_argument(name), undecoded="undecoded" in source.identity,
             )  # fmt: skip
-            array = array.with_quirks(known.quirks)
             if known.transposed:
                 array = array.T
             with closing(known.open_source(array)) as replacement:

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from ...storage.writing.partfile import PASSES_SUFFIX
 from ...system.disks import sync_directory
-from ...system.earlier_releases import Quirks
 from ...system.errors import OR_START_OVER, ArgumentError
 from ...system.platforms import host
 from ...system.wording import Phrase
@@ -139,9 +138,6 @@ def read_passes(out: str) -> PassesRecord | None:
     problem = fields.mapping("problem")
     inputs = fields.mapping("inputs")
     package = fields.text("package") if "package" in fields.found else ""
-    # This version may begin the last pass, whose output then names no earlier one.
-    marks = Quirks.of_version(package).marks
-    inputs = {name: entry | marks if isinstance(entry, dict) else entry for name, entry in inputs.items()}
     return PassesRecord(out, key, request, problem, inputs, fields.flag("overwrite"), sizes, package)
 
 

@@ -18,7 +18,6 @@ from ..metadata.conventions import joined_variables, library_of
 from ..metadata.dimensions import own_dimensions
 from ..metadata.encoding import encoding_of
 from ..metadata.stored_labels import LEVELS
-from ..opening.adapters import EarlierInput
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
 from .attached import BOUNDS_ATTRIBUTES, with_grid_mappings
@@ -67,8 +66,6 @@ def _with_valid_range(variable: Variable) -> Variable:
 
 
 def _of_array(array: Any, wanted: Lengths) -> dict[str, Variable]:
-    if isinstance(array, EarlierInput):
-        array = array.array
     library = library_of(array)
     if library == "xarray":
         return _of_data_array(array, wanted)

@@ -12,7 +12,6 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
 from ...system.pickles import defaults_for_new_fields
 from ..scanning import flat_pieces
@@ -162,12 +161,6 @@ class Encoding:
             return shifted
         stays_integer = shifted.holds_integers and self.dtype.kind in "iu"
         return replace(shifted, dtype=_INT64 if stays_integer else _FLOAT64)
-
-    def with_quirks(self, quirks: Quirks) -> Encoding:
-        """Return it as an earlier release with these ``quirks`` applied it."""
-        if not quirks.ignores_implied_fills:
-            return self
-        return replace(self, fills=tuple(fill for fill in self.fills if not fill.was_ignored))
 
     def __str__(self) -> str:
         if self.checks_booleans:

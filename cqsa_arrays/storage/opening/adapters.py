@@ -13,7 +13,7 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.recipes import has_labels
-from ...system.earlier_releases import NO_QUIRKS, Quirks
+from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
 from ...system.wording import type_phrase
@@ -94,11 +94,6 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         layout = array.layout
         positions = array.positions
         array = array.array
-    quirks = NO_QUIRKS
-    if isinstance(array, EarlierInput):
-        quirks = array.quirks
-        layout = layout or array.layout
-        array = array.array
     if is_plain(array):
         return memory_source(as_array(array, argument), argument, layout)
     if isinstance(array, SourceMaker):
@@ -124,12 +119,11 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         array.check_axes(argument)
         return array.source()
     if is_dataset(array):
-        return _dataset_source(array, argument, layout, quirks)
-    # h5netcdf would copy all of a short variable for each slice. Earlier releases sliced it, with all its records.
-    if not quirks.ignores_unwritten_records and is_short_in_h5netcdf(array):
-        return _dataset_source(dataset_behind(array), argument, parse_layout(layout, array.ndim, argument), quirks)
+        return _dataset_source(array, argument, layout)
+    if is_short_in_h5netcdf(array):  # h5netcdf would copy all of it for each slice
+        return _dataset_source(dataset_behind(array), argument, parse_layout(layout, array.ndim, argument))
     if is_sliced(array):
-        return _sliced_source(array, argument, layout, positions, quirks)
+        return _sliced_source(array, argument, layout, positions)
     return memory_source(as_array(array, argument), argument, layout)
 
 
@@ -140,7 +134,7 @@ def is_short_in_h5netcdf(array: Any) -> bool:
 
 
 def _sliced_source(
-    array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None, quirks: Quirks
+    array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None
 ) -> TokenSource:
     rank = len(array.shape if is_sparse(array) else sliceable(array, argument).shape)
     dataset = viewed_dataset(array)
@@ -154,10 +148,7 @@ def _sliced_source(
     dtype = element_dtype(element_type(array, argument), argument)
     axes = parse_layout(layout, rank, argument)
     source = SlicedSource(array, dtype, axes, argument, positions=positions)
-    encoding = encoding_of(array, dtype, argument)
-    if encoding is not None:
-        encoding = encoding.with_quirks(quirks)
-    return decoded(source, encoding, argument)
+    return decoded(source, encoding_of(array, dtype, argument), argument)
 
 
 def layout_of_open_zarr(array: Any) -> Layout | None:
@@ -347,7 +338,7 @@ def _has_masked_elements(array: object, argument: str) -> bool:
     return mask is not None and bool(np.count_nonzero(as_numpy(mask, argument)))
 
 
-def _dataset_source(dataset: object, argument: str, layout: str | Layout | None, quirks: Quirks) -> TokenSource:
+def _dataset_source(dataset: object, argument: str, layout: str | Layout | None) -> TokenSource:
     """Return a token source for an open h5py dataset.
 
     Contiguous data in a file that is open read-only are read by position. All others are read through h5py, which may
@@ -364,7 +355,6 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None,
     stored = inspect(dataset, argument, layout)
     refuse_flags(stored, argument)
     DiskArray(stored).check_has_tokens(argument)
-    stored = stored.with_quirks(quirks)
     refuse_reversed_array(stored, argument)
     if stored.offset is not None:
         return DiskArray(stored).source()

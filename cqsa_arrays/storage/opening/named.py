@@ -104,8 +104,7 @@ class Opener(NamedTuple):
             parts.append(part)
             patterns.append(place.pattern or pattern)
         if any(patterns):
-            parts = with_results_marked(parts, patterns, self.locking)
-            parts = _with_repeats_marked(parts, patterns)
+            parts = with_unwanted_matches_marked(parts, patterns, self.locking)
         parts = [with_unit_of_bounds(part, self.locking) for part in parts]
         array = joined(parts, absolute_path(folder), pattern, self.argument, is_grid=self.layout is TOKENS_FIRST)
         return DiskArray(replace(array, has_given_layout=isinstance(self.layout, str)), self.locking)
@@ -263,6 +262,13 @@ def _refuse_tiff_slices(pattern: str, first: str, argument: str) -> None:
         found = f"{pattern}, a stack of images in TIFF format"
         sentence = f"{pattern} is a stack of images in TIFF format, which cannot be read directly"
         raise ArgumentError(argument, found, "an array", convert_advice(pattern, "volume.h5"), sentence=sentence)
+
+
+def with_unwanted_matches_marked(
+    parts: Sequence[StoredArray], patterns: Sequence[str], locking: Locking
+) -> list[StoredArray]:
+    """Return ``parts``, with a flaw in each that its pattern has matched although it is a result or a repetition."""
+    return _with_repeats_marked(with_results_marked(parts, patterns, locking), patterns)
 
 
 def _with_repeats_marked(parts: Sequence[StoredArray], patterns: Sequence[str]) -> list[StoredArray]:

@@ -67,7 +67,7 @@ class PartLabels:
         layout of ``array``.
         """
         choice = array.token_axis, array.has_given_layout
-        if array.is_recorded or array.quirks.skips_label_checks or choice in self._checked:
+        if array.is_recorded or choice in self._checked:
             return
         flaw = array.first_flaw
         if flaw is not None:

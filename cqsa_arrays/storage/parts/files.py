@@ -132,7 +132,6 @@ class PartFiles:
             )
             if before.written_shape is None:  # a source of a virtual dataset is read without further records
                 now = now.as_written()
-            now = now.with_quirks(before.quirks)
             if self.array.kind == JOINED:
                 now = counted_from(with_unit_of_bounds(now, self._locking), self.array.time_unit)
             is_same_form = (now.shape, now.dtype, now.offset) == (before.shape, before.dtype, before.offset)
