@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 
-from .calls.doubtful_arrays import warn_of_shuffled_rows
 from .scoring.expressions.advice import LARGE_INTEGERS
 from .scoring.expressions.integers import INTEGER_LIMIT
 from .scoring.expressions.tracing import trace_condition
@@ -59,7 +58,6 @@ def table(values: Any) -> Table:
     >>> bool(np.allclose(out, cqsa.attention(q, k, v, bias=cqsa.alibi([0.5, 0.25]))))
     True
     """
-    warn_of_shuffled_rows({"values": values})
     given = read_whole(values, "values")
     refuse_missing_entries(values, "values")
     numbers = given if given.dtype == bool else as_floats(given, "values", _LARGEST)

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .calls.doubtful_arrays import warn_of_shuffled_rows
 from .calls.segment_meanings import DescribedIds, comparable_keys
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
@@ -134,7 +133,6 @@ def _snapshot_of_counts(counts: Any, argument: str) -> Any:
     check_open(counts, argument)
     if not _is_array(counts):
         return counts
-    warn_of_shuffled_rows({argument: counts})
     return as_integers(counts, argument, _COUNTS_ADVICE)
 
 
@@ -412,7 +410,6 @@ def _whole_numbers(allowed: Range, remedy: str, **values: Any) -> dict[str, Any]
             continue
         check_open(value, name)
         if _is_array(value):
-            warn_of_shuffled_rows({name: value})
             arrays[name] = as_integers(value, name, _COUNTS_ADVICE)
     for name, array in arrays.items():
         if array.ndim != 1 or not len(array):
@@ -446,7 +443,6 @@ def _ids(ids: Any, argument: str) -> RunsOfIds:
         return ids.runs
     if isinstance(ids, RunsOfIds):  # from a recipe that a release before 0.11 has pickled
         return ids
-    warn_of_shuffled_rows({argument: ids})
     refuse_missing_entries(ids, argument)
     remedy = segment_advice(argument)
     if isinstance(ids, (str, os.PathLike)):  # NumPy would number the name of the file

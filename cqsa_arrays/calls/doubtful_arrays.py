@@ -11,12 +11,9 @@ import numpy as np
 from ..storage import MatchedArray
 from ..storage.dtypes import SUPPORTED
 from ..storage.grids.patches import cells_of
-from ..storage.inputs import MASKS
-from ..storage.libraries.dask_arrays import dask_array_in
 from ..storage.libraries.host import is_mapped
-from ..storage.libraries.wrappers import nested_arrays
 from ..storage.metadata.conventions import library_of, zero_fill_attributes
-from ..system.library_internals import dask_shuffles_on_disk, xarray_contents
+from ..system.library_internals import xarray_contents
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -26,31 +23,7 @@ def warn_of_doubtful_arrays(arguments: Mapping[str, Any]) -> None:
     arrays = {}
     for name, argument in arguments.items():
         arrays[name] = cells_of(argument.array if isinstance(argument, MatchedArray) else argument)
-    warn_of_shuffled_rows(arrays)
     _warn_of_hidden_zeros({name: array for name, array in arrays.items() if library_of(array) == "xarray"})
-
-
-def warn_of_shuffled_rows(arguments: Mapping[str, Any]) -> None:
-    """Warn of the first of the ``arguments``, by name, that Dask has shuffled, or that is a list with such an item."""
-    for name, argument in arguments.items():
-        arrays = nested_arrays(argument) if isinstance(argument, (list, tuple)) else [argument]
-        if any(map(_is_shuffled, arrays)):
-            logger.warning(
-                "%s comes from a shuffle of Dask, as after merge, groupby or sort_values, which orders the rows anew in"
-                " each compute. Inputs are computed apart and in slices, so the result may be wrong. Store the common"
-                " table, or persist it, before you take its columns: table.persist().to_dask_array(lengths=True)",
-                "mask" if name in MASKS else name,
-            )
-            return
-
-
-def _is_shuffled(array: Any) -> bool:
-    try:
-        lazy = dask_array_in(array)
-        return lazy is not None and dask_shuffles_on_disk(lazy)
-    except Exception:  # a graph may hold layers of any library, and advice must not end the call
-        logger.debug("the graph of a Dask array cannot be examined", exc_info=True)
-        return False
 
 
 def _warn_of_hidden_zeros(arrays: Mapping[str, Any]) -> None:

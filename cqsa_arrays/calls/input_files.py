@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import NoReturn
 
 from ..planner.reduction import Reduction
@@ -21,6 +21,7 @@ from ..storage.writing.partfile import refuse_inputs
 from ..system.errors import ArgumentError, StorageError
 from .origins import input_paths
 from .request import Pass, Request, unfinished_call
+from .untraced_inputs import refusing_untraced_inputs
 
 
 def protect_input_files(request: Request, passes: Sequence[Pass]) -> None:
@@ -32,10 +33,11 @@ def protect_input_files(request: Request, passes: Sequence[Pass]) -> None:
         return
     places: list[FileRegion] = []
     named_paths = []
-    for checked in passes:
-        named_paths += input_paths(checked.inputs)
-        for source in checked.inputs.named.values():
-            places += places_of_source(source, may_compute=False)
+    with refusing_untraced_inputs() if request.options.overwrite else nullcontext():
+        for checked in passes:
+            named_paths += input_paths(checked.inputs)
+            for source in checked.inputs.named.values():
+                places += places_of_source(source, may_compute=False)
     protect_places(request, places, named_paths)
 
 

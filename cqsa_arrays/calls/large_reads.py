@@ -9,6 +9,7 @@ from dataclasses import replace
 from ..engine import Inputs
 from ..planner import Budget, Plan, Problem
 from ..storage.inputs import PAIRS
+from ..storage.libraries.recomputation import note_spare_memory
 from ..system.devices import Gpu
 from ..system.errors import BudgetError, CqsaError
 from .arguments import operand_of, piece_memory
@@ -23,6 +24,17 @@ def plan_with_large_reads(
     checked: Pass, problem: Problem, budget: Budget, gpu: Gpu | None, plan_of: Callable[[Problem], Plan]
 ) -> Plan:
     """Return the plan with large reads if it has room, or else without. Raises BudgetError for that without them."""
+    plan = _best_plan(checked, problem, budget, gpu, plan_of)
+    if budget.host_bytes is None:
+        note_spare_memory(budget.memory_bytes - plan.memory_bytes)
+    else:
+        note_spare_memory(budget.host_bytes - budget.devices * plan.chosen.host_bytes)
+    return plan
+
+
+def _best_plan(
+    checked: Pass, problem: Problem, budget: Budget, gpu: Gpu | None, plan_of: Callable[[Problem], Plan]
+) -> Plan:
     lean = with_reads(problem, checked.inputs, gpu, has_room=False)
     large = with_reads(problem, checked.inputs, gpu, has_room=True)
     if large.inputs == lean.inputs:

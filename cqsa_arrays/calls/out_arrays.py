@@ -37,6 +37,7 @@ from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.units import counted
 from ..system.wording import joined_words, type_phrase
 from .arguments import FLOATS, resolve_dtype
+from .untraced_inputs import refusing_untraced_inputs
 
 # Short sequences are copied to an array on disk in blocks of this size, because a block adds only a little to each of
 # the chunks that it meets. Plans count at least three threads, of which the copy needs only one.
@@ -144,11 +145,12 @@ def _check_array(out: Any, output: Output, inputs: Inputs, batch_axes: tuple[int
     if out.dtype != output.dtype:
         expected = f"{output.dtype} for {output.name}"
         raise ArgumentError("out", f"dtype {out.dtype}", expected)
-    if not is_target or isinstance(out, ArrayTarget):
-        _check_memory(array_of(out), inputs)
-    place = _place_of(out)
-    if place is not None:
-        _check_place(place, inputs, is_target=is_target)
+    with refusing_untraced_inputs():
+        if not is_target or isinstance(out, ArrayTarget):
+            _check_memory(array_of(out), inputs)
+        place = _place_of(out)
+        if place is not None:
+            _check_place(place, inputs, is_target=is_target)
     if is_target:
         out.check()
 

@@ -82,7 +82,7 @@ def run_call(request: Request) -> dict[str, Any]:
 def _check_plan_run(request: Request, description: CallDescription | None) -> dict[str, Any]:
     if description is not None:
         request = detached(request, description)
-    with watching_recomputation(), ExitStack() as opened:
+    with watching_recomputation(request.memory), ExitStack() as opened:
         passes = check_call(request, opened)
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
@@ -235,7 +235,7 @@ def _with_earlier_on_gpu(request: Request, jobs: list[Job], results: dict[str, A
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
-    with watching_recomputation(), ExitStack() as opened:  # as in a run, whose plan counts the arrays that it keeps
+    with watching_recomputation(request.memory), ExitStack() as opened:  # a plan counts the arrays that a run keeps
         passes = check_call(request, opened)
         check_likely_mistakes(request, passes)
         jobs = plan_passes(request, passes, opened)
@@ -253,7 +253,7 @@ def work_on(
     """
     request = checked_request(request)
     note_image_name(request.out)
-    with watching_recomputation(), ExitStack() as opened:
+    with watching_recomputation(request.memory), ExitStack() as opened:
         passes = check_call(request, opened)
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)

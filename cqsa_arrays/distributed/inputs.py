@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +16,7 @@ from ..calls.masks import with_arrays
 from ..calls.open_inputs import with_matched_parameters
 from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
+from ..calls.untraced_inputs import refusing_untraced_inputs
 from ..scoring.masking.condition import Condition
 from ..storage import DiskArray, dataset, place_of
 from ..storage.flat import raw
@@ -135,9 +136,10 @@ def _protect_copied_files(request: Request, arrays: Iterable[Any]) -> None:
     if not os.path.exists(request.out):
         return
     places: list[FileRegion] = []
-    for array in map(cells_of, arrays):
-        if is_copied(array):
-            places += places_behind(array)
+    with refusing_untraced_inputs() if request.options.overwrite else nullcontext():
+        for array in map(cells_of, arrays):
+            if is_copied(array):
+                places += places_behind(array)
     protect_places(request, places)
 
 

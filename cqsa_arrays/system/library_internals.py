@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import copy
 import itertools
-import logging
 import math
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -26,28 +26,33 @@ if TYPE_CHECKING:
 else:
     np = LazyModule("numpy")
 
-logger = logging.getLogger("cqsa_arrays")
-
 # ``dask.array.from_array`` keeps its argument in the graph, under this prefix and the name of the result.
 _DASK_ORIGINAL = "original-"
-# A shuffle on disk keeps its store under a key with this prefix. Other shuffles, which keep the order, have none.
-_DASK_DISK_SHUFFLE = "zpartd-"
+# The keys of a table's shuffle on disk, or between workers, contain one of these. A shuffle by tasks keeps the order.
+_DASK_UNORDERED_SHUFFLES = ("zpartd-", "shuffle-transfer-", "hash-join-transfer-")
+
+_LOST_ATTRIBUTES: ContextVar[dict[str, str] | None] = ContextVar("lost_attributes", default=None)
 
 
 def _required(owner: Any, name: str, library: str) -> Any:
-    """Return the attribute ``name``, which every object like ``owner`` has. If it is gone, warn and return None."""
+    """Return the attribute ``name``, which every object like ``owner`` has. If it is gone, note it and return None."""
     value = getattr(owner, name, None)
     if value is None and not hasattr(type(owner), name):  # a property also fails if its file is closed
-        _warn_of_change(library, name)
+        lost = _LOST_ATTRIBUTES.get()
+        if lost is not None:
+            lost[library] = name
     return value
 
 
-@cache
-def _warn_of_change(library: str, name: str) -> None:
-    logger.warning(
-        "This version of %s lacks the attribute %s, so calls may not notice if an output overwrites one of its arrays,"
-        " or if its file changes. Upgrade cqsa_arrays, or install an older %s.", library, name, library,
-    )  # fmt: skip
+@contextmanager
+def noting_lost_attributes() -> Iterator[dict[str, str]]:
+    """Yield a dictionary that receives, by library, an attribute that is gone and that the block needed for tracing."""
+    lost: dict[str, str] = {}
+    token = _LOST_ATTRIBUTES.set(lost)
+    try:
+        yield lost
+    finally:
+        _LOST_ATTRIBUTES.reset(token)
 
 
 # ---- pandas
@@ -190,8 +195,117 @@ def dask_inlined(array: Any) -> Iterator[Any]:
     """Yield the arrays of other libraries than NumPy that a Dask array slices, and keeps as arguments of its layers."""
     for layer in _dask_layers(array).values():
         for argument, _ in getattr(layer, "indices", ()):
-            if hasattr(argument, "shape") and not isinstance(argument, (np.ndarray, np.generic)):
+            if _is_foreign_array(argument):
                 yield argument
+
+
+def dask_optimized_sources(array: Any) -> Iterator[Any]:
+    """Yield the arrays that a Dask array slices in the layers that ``dask.optimize`` has made, each once."""
+    sources = {}
+    for layer in _optimized_layers(getattr(array, "dask", None)).values():
+        for key, task in layer.items():
+            is_original = isinstance(key, str) and key.startswith(_DASK_ORIGINAL)
+            sources |= {id(part): part for part in _parts_of(task) if is_original or _is_foreign_array(part)}
+    yield from sources.values()
+
+
+def _is_foreign_array(value: Any) -> bool:
+    return hasattr(value, "shape") and not isinstance(value, (np.ndarray, np.generic, np.dtype, type))
+
+
+def _optimized_layers(graph: Any) -> dict[Any, Any]:
+    """Return by name the layers that hold the tasks of a whole graph, as ``dask.optimize`` leaves it."""
+    layers = getattr(graph, "layers", {})
+    return {name: layer for name, layer in layers.items() if not graph.dependencies[name] and _is_graph(name, layer)}
+
+
+def _is_graph(name: Any, layer: Any) -> bool:
+    """Whether a layer that needs no other has tasks of several kinds. Its first task tells, which takes no time."""
+    if type(layer).__name__ != "MaterializedLayer" or not len(layer):
+        return False
+    key = next(iter(layer))
+    if isinstance(key, str):
+        return len(layer) > 1
+    task = layer[key]
+    if type(task).__name__ not in ("Alias", "Task"):
+        return bool(_name_of(key) != name)
+    return bool(_name_of(key) != name or task.dependencies or _is_subgraph(task) or task.func in _dask_getters())
+
+
+def _name_of(key: Any) -> Any:
+    return key[0] if isinstance(key, tuple) else key
+
+
+def _is_subgraph(task: Any) -> bool:
+    """Whether ``task`` runs several fused tasks, which its first argument has by key."""
+    return getattr(getattr(task, "func", None), "__name__", None) == "_execute_subgraph"
+
+
+def dask_task_parts(array: Any) -> Iterator[Any]:
+    """Yield the functions and constant arguments of one task of each name in the graph. No task is built."""
+    for layer in _dask_layers(array).values():
+        if hasattr(layer, "indices"):  # one task stands for all chunks
+            constants = [argument for argument, index in layer.indices if index is None]
+            yield from _parts_of([_task_of_all_chunks(layer), constants])
+        elif layer.is_materialized():
+            keys = {_name_of(key): key for key in layer}
+            yield from _parts_of([layer[key] for key in keys.values()])
+
+
+def _parts_of(task: Any) -> Iterator[Any]:
+    waiting = [task]
+    while waiting:
+        part = waiting.pop()
+        if type(part) in (tuple, list):
+            waiting += part
+        elif type(part) is dict:
+            waiting += part.values()
+        elif isinstance(part, partial):
+            waiting += part.func, part.args, part.keywords
+        elif type(part).__module__ == "dask._task_spec":
+            waiting += [getattr(part, name) for name in ("func", "args", "kwargs", "value") if hasattr(part, name)]
+        else:
+            yield part
+
+
+def dask_has_used_generator(parts: Iterable[Any]) -> bool:
+    """Whether the ``dask_task_parts`` are those of ``Generator.choice``, whose state advances with each compute."""
+    return any(type(part).__name__ == "function" and part.__name__ == "_choice_rng" for part in parts)
+
+
+def dask_largest_chunk_bytes(array: Any) -> int:
+    """Return the size of the largest chunk of any array in the graph, as far as its layers tell."""
+    largest = 0
+    for layer in _dask_layers(array).values():
+        facts = layer.collection_annotations or {}
+        size_bytes = math.prod(facts.get("chunksize", (0,))) * np.dtype(facts.get("dtype")).itemsize
+        if size_bytes > largest:  # Dask's unknown lengths are NaN
+            largest = size_bytes
+    return largest
+
+
+def dask_has_same_tasks(first: Any, second: Any) -> bool:
+    """Whether two Dask arrays surely compute the same. Their names do not tell, because users may choose them."""
+    layers, others = _dask_layers(first), _dask_layers(second)
+    if not layers or layers.keys() != others.keys():
+        return first is second
+    with suppress(RuntimeError):  # Dask may be set to refuse what it cannot hash
+        return all(
+            layer is others[name] or _token_of(layer) == _token_of(others[name]) for name, layer in layers.items()
+        )
+    return False
+
+
+def _token_of(layer: Any) -> str:
+    from dask.base import tokenize
+
+    if hasattr(layer, "indices"):
+        return tokenize(_task_of_all_chunks(layer), layer.indices, layer.output_indices, layer.io_deps)
+    return tokenize(dict(layer))
+
+
+def _task_of_all_chunks(layer: Any) -> Any:
+    return layer.task if hasattr(layer, "task") else layer.dsk  # before Dask 2024.12
 
 
 def dask_shared_elements(array: Any, axis: int, indices: Iterable[int]) -> float:
@@ -200,6 +314,25 @@ def dask_shared_elements(array: Any, axis: int, indices: Iterable[int]) -> float
     Nothing is computed. Chunks in memory are no tasks. The result is 0 for an array that is built from expressions.
     """
     return sum(_dask_shared_layers(array, axis, indices).values())
+
+
+def dask_shares_unsized_tasks(array: Any, axis: int, indices: Iterable[int]) -> bool:
+    """Whether those chunks share tasks that ``dask_shared_elements`` leaves out, as of a table or a delayed value."""
+    from dask.core import istask
+
+    layers = _dask_layers(array)
+    optimized = _optimized_layers(array.dask)
+    for key in set.intersection(*(_dask_needed_keys(array, axis, index) for index in indices)):
+        layer = layers.get(_name_of(key))
+        facts = None if layer is None else layer.collection_annotations
+        if facts and layer is not None and _name_of(key) not in optimized:
+            elements = math.prod(facts.get("shape", (0,)))
+            if elements < array.size / 2 or (len(layer) > 1 and not math.isnan(elements)):
+                continue
+        task = array.dask[key]
+        if istask(task) and type(task).__name__ != "DataNode":
+            return True
+    return False
 
 
 def dask_waiting_bytes(array: Any, axis: int, indices: Iterable[int]) -> float:
@@ -259,38 +392,43 @@ def dask_prototype(array: Any) -> Any:
     return array.dask.get(_DASK_ORIGINAL + str(getattr(array, "name", "")), array._meta)
 
 
-def dask_shuffles_on_disk(array: Any) -> bool:
-    """Whether the graph of a Dask array has a table's shuffle on disk. Nothing is computed."""
+def dask_has_unordered_shuffle(array: Any) -> bool:
+    """Whether the graph has a table's shuffle that appends rows in the order in which they arrive."""
     for layer in _dask_layers(array).values():
         if not layer.is_materialized():  # listing its keys would build its tasks; a table's layer has them already
             continue
-        for key in layer:
-            name = key[0] if isinstance(key, tuple) else key
-            if isinstance(name, str) and name.startswith(_DASK_DISK_SHUFFLE):
+        for name in set(map(_name_of, layer)):
+            if isinstance(name, str) and any(mark in name for mark in _DASK_UNORDERED_SHUFFLES):
                 return True
     return False
 
 
-def dask_with_kept_locks(array: Any) -> Any:
-    """Return a Dask array like ``array``, whose reads take the lock that ``from_array`` got; itself if it has none.
+def dask_with_kept_locks(collection: Any) -> Any:
+    """Return a collection like this one, whose reads take the lock that ``from_array`` got; itself if it has none.
 
     ``from_array`` passes that lock by keyword, and Dask drops keywords when it joins a read with a slice.
     """
-    layers = _dask_layers(array)
-    reads = {name: _dask_positional_read(layer) for name, layer in layers.items() if _is_locked_dask_read(layer)}
+    graph = collection.__dask_graph__()
+    layers = getattr(graph, "layers", {})
+    reads = {name: _dask_positional_layer(layer) for name, layer in layers.items() if _is_locked_read(layer)}
+    for name, layer in _optimized_layers(graph).items():
+        if not hasattr(layer, "_keeps_locks"):
+            reads[name] = _dask_relocked_layer(layer)
     if not reads:
-        return array
-    graph = type(array.dask)({**layers, **reads}, array.dask.dependencies)
-    rebuild, arguments = array.__dask_postpersist__()
-    return rebuild(graph, *arguments)
+        return collection
+    rebuild, arguments = collection.__dask_postpersist__()
+    return rebuild(type(graph)({**layers, **reads}, graph.dependencies), *arguments)
 
 
-def _is_locked_dask_read(layer: Any) -> bool:
-    """Whether ``layer`` is that of ``from_array`` with a lock. False before Dask 2025.1, which does not drop it."""
-    task: Any = getattr(layer, "task", None)
-    if not getattr(task, "data_producer", False):  # Dask's mark of a task that reads a source
+def _is_locked_read(layer: Any) -> bool:
+    return _has_lock_keyword(getattr(layer, "task", None))
+
+
+def _has_lock_keyword(task: Any) -> bool:
+    """Whether ``task`` is a read of ``from_array`` with a lock. False before Dask 2025.1, which does not drop it."""
+    if getattr(task, "func", None) not in _dask_getters():
         return False
-    return task.kwargs.keys() == {"asarray", "lock"} and task.func in _dask_getters() and bool(task.kwargs["lock"])
+    return task.kwargs.keys() == {"asarray", "lock"} and bool(task.kwargs["lock"])
 
 
 @cache
@@ -300,14 +438,63 @@ def _dask_getters() -> tuple[Callable[..., Any], ...]:
     return getter, getter_inline, getter_nofancy
 
 
-def _dask_positional_read(layer: Any) -> Any:
-    """Return a copy of such a layer, whose task has no keywords."""
-    task = layer.task
-    arguments = (*task.args, task.kwargs["asarray"], task.kwargs["lock"])
+def _dask_positional_layer(layer: Any) -> Any:
+    """Return a copy of the layer of ``from_array``, whose task has no keywords."""
     read = copy.copy(layer)
-    read.task = type(task)(task.key, task.func, *arguments, _data_producer=task.data_producer)
+    read.task = _read_with_lock(layer.task, layer.task.kwargs["lock"])
     vars(read).pop("_cached_dict", None)  # the tasks that were made of the old one
     return read
+
+
+def _read_with_lock(task: Any, lock: Any) -> Any:
+    arguments = (*task.args[:2], task.kwargs.get("asarray", True), lock)
+    return type(task)(task.key, task.func, *arguments, _data_producer=getattr(task, "data_producer", False))
+
+
+def _dask_relocked_layer(layer: Any) -> Any:
+    """Return a copy of an optimized layer, in which each read takes the lock that any read of its source has.
+
+    ``dask.optimize`` may have dropped it from all reads. A variable of netCDF4 then gets another one.
+    """
+    from dask.utils import SerializableLock
+
+    netcdf_lock = SerializableLock("cqsa-netcdf")
+    locks: dict[int, Any] = {}  # by the id of a source
+
+    def source_of(read: Any) -> Any:
+        source = read.args[0]
+        if type(source).__name__ in ("Alias", "TaskRef"):
+            source = layer.get(source.key, source.key)
+        return source.value if type(source).__name__ == "DataNode" else source
+
+    def noted(read: Any) -> Any:
+        if _has_lock_keyword(read):
+            locks[id(source_of(read))] = read.kwargs["lock"]
+        return read
+
+    def relocked(read: Any) -> Any:
+        if _has_lock_keyword(read):
+            return _read_with_lock(read, read.kwargs["lock"])
+        source = source_of(read)
+        lock = locks.get(id(source), netcdf_lock if type(source).__module__.startswith("netCDF4") else None)
+        return read if lock is None or len(read.args) > 2 else _read_with_lock(read, lock)
+
+    for task in layer.values():
+        _with_changed_reads(task, noted)
+    changed = copy.copy(layer)
+    changed.mapping = {key: _with_changed_reads(task, relocked) for key, task in layer.items()}
+    changed._keeps_locks = True  # so that its slices are not examined again
+    return changed
+
+
+def _with_changed_reads(task: Any, change: Callable[[Any], Any]) -> Any:
+    """Return ``task`` with ``change`` applied to it if it reads a source, or else to the reads that it has fused."""
+    if _is_subgraph(task):
+        inner = {key: _with_changed_reads(fused, change) for key, fused in task.args[0].items()}
+        changed = copy.copy(task)
+        changed.args = (inner, *task.args[1:])
+        return changed
+    return change(task) if getattr(task, "func", None) in _dask_getters() else task
 
 
 def dask_scheduler(collection: Any) -> Any:

@@ -1,5 +1,8 @@
-"""A call computes a long Dask mask or bias of the keys once if it fits the budget, and otherwise pages it."""
+"""A call pages a long Dask mask or bias of the keys. One with a reduction is computed once, if it fits the budget."""
 
+import threading
+
+import dask
 import numpy as np
 import pandas as pd
 import pytest
@@ -173,11 +176,62 @@ def test_a_pass_without_room_frees_the_values_of_an_earlier_pass(monkeypatch):
     assert_close(results, exact_results("attention_backward", q, k, v, added=log_shares(weights.values)), "float64")
 
 
+@pytest.mark.usefixtures("short_pieces")
+@pytest.mark.parametrize("change", [np.log, lambda lazy: lazy * da.ones(3).mean()])
+def test_a_window_computes_only_the_chunks_that_it_sees(change):
+    rng = np.random.default_rng(0)
+    q, k, v = draw_inputs(rng, keys=10 * KEYS)
+    weights = Weights(rng, (10 * KEYS,))
+    mask = cqsa.window(20, 0, offset=550)
+    out = cqsa.attention(q, k, v, bias=change(weights.lazy), mask=mask, device="cpu")
+    assert weights.reads < 0.1
+    np.testing.assert_allclose(out, cqsa.attention(q, k, v, bias=np.asarray(change(weights.values)), mask=mask))
+
+
+SHARED_WORK = {
+    "cumulative sum": lambda lazy: lazy.cumsum(0) / KEYS,
+    "reversed cumulative sum": lambda lazy: lazy[::-1].cumsum(0)[::-1] / KEYS,
+    "permutation": lambda lazy: lazy[np.random.default_rng(0).permutation(KEYS)],
+    "one chunk": lambda lazy: np.log(lazy.rechunk(-1)).rechunk(100),
+    "delayed": lambda lazy: da.from_delayed(dask.delayed(np.log)(lazy), (KEYS,), float).rechunk(100),
+    "optimized": lambda lazy: dask.optimize(log_shares(lazy))[0],
+}
+
+
+@pytest.mark.usefixtures("short_pieces")
+@pytest.mark.parametrize("change", SHARED_WORK.values(), ids=SHARED_WORK)
+def test_work_that_chunks_share_is_done_once(change):
+    rng = np.random.default_rng(0)
+    weights = Weights(rng, (KEYS,))
+    cqsa.attention(*draw_inputs(rng), bias=change(weights.lazy), device="cpu")
+    assert weights.reads == 1
+
+
+@pytest.mark.usefixtures("short_pieces")
+@pytest.mark.parametrize(("memory", "is_serial"), [("48MiB", True), ("4GiB", False)])
+@pytest.mark.parametrize("flags_of", [lambda sums: sums > 0, lambda sums: sums >= sums.mean()])
+def test_dask_gets_only_the_threads_that_have_room_for_a_wide_source(flags_of, memory, is_serial):
+    threads = set()
+
+    def row_sums(block):
+        threads.add(threading.get_ident())
+        return block[:, 0] * block.shape[1]
+
+    wide = da.ones((KEYS, 1 << 15), chunks=(50, -1))  # 12.5 MiB in a chunk
+    mask = flags_of(wide.map_blocks(row_sums, drop_axis=1, meta=np.empty(0)))
+    q, k, v = draw_inputs(np.random.default_rng(0))
+    with dask.config.set(scheduler="threads", num_workers=16):
+        out = cqsa.attention(q, k, v, mask=mask, memory=memory, device="cpu")
+    np.testing.assert_allclose(out, dense(q, k, v), atol=1e-11)
+    assert (threads == {threading.get_ident()}) == is_serial
+
+
 def long_call(memory, function=cqsa.attention, keys=LONG, **keywords):
     """Call ``function`` with a bias of 8 bytes for each key. Its Dask array has no other memory behind it."""
     x = np.broadcast_to(np.ones(2), (keys, 2))
     v = np.broadcast_to(np.linspace(0, 1, keys)[:, None], (keys, 2))
     bias = da.linspace(0, 3, keys, chunks=1 << 15)
+    bias = bias - bias.min()
     return lambda: function(x[:2], x, v, bias=bias, memory=memory, device="cpu", **keywords)
 
 

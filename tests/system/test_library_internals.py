@@ -18,11 +18,6 @@ from cqsa_arrays.system import library_internals as internals
 X = np.arange(12.0).reshape(4, 3)
 
 
-@pytest.fixture(autouse=True)
-def forget_warnings():
-    internals._warn_of_change.cache_clear()
-
-
 @pytest.fixture
 def pandas():
     return pytest.importorskip("pandas")
@@ -88,18 +83,19 @@ def test_pandas_contents_of_an_arrow_column_are_its_buffers(pandas):
     assert is_traced_to(pandas.Series(column, copy=False), values)
 
 
-def test_pandas_contents_of_other_kinds_are_unknown_without_a_warning(pandas, caplog):
+def test_pandas_contents_of_other_kinds_are_unknown_although_nothing_is_lost(pandas):
     others = pandas.Categorical(["a"]), pandas.MultiIndex.from_tuples([(1, 2)]), pandas.Timestamp(0)
-    assert [internals.pandas_contents(other) for other in others] == [[], [], []]
-    assert not caplog.records
+    with internals.noting_lost_attributes() as lost:
+        assert [internals.pandas_contents(other) for other in others] == [[], [], []]
+    assert not lost
 
 
-def test_backing_arrays_warns_once_if_pandas_lacks_an_attribute(pandas, caplog):
+def test_backing_arrays_notes_if_pandas_lacks_an_attribute(pandas):
     masked = pandas.array([1.0, None])
     del masked._data
-    assert list(backing_arrays(masked)) == list(backing_arrays(masked)) == []
-    [record] = caplog.records
-    assert "pandas lacks the attribute _data" in record.getMessage()
+    with internals.noting_lost_attributes() as lost:
+        assert list(backing_arrays(masked)) == []
+    assert lost == {"pandas": "_data"}
 
 
 def test_xarray_contents_are_the_wrapped_array(xarray):
@@ -171,19 +167,31 @@ def test_dask_prototype_is_the_original_or_has_the_type_of_the_chunks(dask_array
 
 
 @pytest.mark.parametrize("method", ["disk", "tasks"])
-def test_dask_shuffles_on_disk_finds_only_that_method(pandas, method):
+def test_dask_has_unordered_shuffle_on_disk_but_not_by_tasks(pandas, method):
     pytest.importorskip("pyarrow")
     table = pytest.importorskip("dask.dataframe").from_pandas(pandas.DataFrame(X, columns=list("abc")), npartitions=2)
     shuffled = table.shuffle("a", shuffle_method=method)
-    assert internals.dask_shuffles_on_disk(shuffled.to_dask_array(lengths=True)[:, 0] + 1) == (method == "disk")
-    assert not internals.dask_shuffles_on_disk(shuffled.persist().to_dask_array(lengths=True))
+    assert internals.dask_has_unordered_shuffle(shuffled.to_dask_array(lengths=True)[:, 0] + 1) == (method == "disk")
+    assert not internals.dask_has_unordered_shuffle(shuffled.persist().to_dask_array(lengths=True))
 
 
-def test_dask_still_names_the_store_of_a_shuffle_so(dask_array):
+@pytest.mark.parametrize("mark", internals._DASK_UNORDERED_SHUFFLES)
+def test_dask_still_names_the_tasks_of_a_shuffle_so(dask_array, mark):
     """Dask's tables cannot be imported without pyarrow, which most environments of the tests lack."""
-    package = Path(dask_array.__file__).parents[1]
-    sources = (path.read_text(encoding="utf-8") for path in package.glob("dataframe/**/*shuffle.py"))
-    assert any(f'"{internals._DASK_DISK_SHUFFLE}' in source for source in sources)
+    packages = Path(dask_array.__file__).parents[2]
+    paths = [*packages.glob("dask/dataframe/**/*.py"), *packages.glob("distributed/shuffle/*.py")]
+    assert any(f'"{mark}' in path.read_text(encoding="utf-8") for path in paths)
+
+
+@pytest.mark.parametrize("inline", [False, True])
+@pytest.mark.parametrize("step", [lambda x: x, lambda x: x[1:], lambda x: x + 1, lambda x: x - x.mean()])
+def test_an_optimized_dask_array_is_traced_to_its_source(dask_array, dataset, step, inline):
+    [optimized] = pytest.importorskip("dask").optimize(step(dask_array.from_array(dataset, 2, inline_array=inline)))
+    assert list(backing_arrays(optimized)) == [dataset]
+
+
+def test_dask_largest_chunk_bytes_are_those_of_the_source(dask_array):
+    assert internals.dask_largest_chunk_bytes(dask_array.ones((8, 5), chunks=(4, 5), dtype="f4").sum(1) > 0) == 80
 
 
 def test_dask_scheduler_is_the_function_that_runs_the_tasks(dask_array):
@@ -239,13 +247,14 @@ def test_a_thread_knows_whether_it_holds_the_lock_of_h5py(dataset):
 
 
 @pytest.mark.parametrize(("module", "opener"), [("h5netcdf", "File"), ("h5netcdf.legacyapi", "Dataset")])
-def test_h5netcdf_dataset_is_that_of_h5py(tmp_path, caplog, module, opener):
+def test_h5netcdf_dataset_is_that_of_h5py(tmp_path, module, opener):
     with getattr(pytest.importorskip(module), opener)(write_netcdf(tmp_path / "x.nc"), "r") as file:
         dataset = internals.h5netcdf_dataset(file["x"])
         assert isinstance(dataset, h5py.Dataset)
         assert dataset.name == "/x"
-        assert internals.h5netcdf_dataset(file) is None
-    assert not caplog.records
+        with internals.noting_lost_attributes() as lost:
+            assert internals.h5netcdf_dataset(file) is None
+    assert not lost
 
 
 def test_netcdf4_joined_are_the_variables_of_the_files(tmp_path):

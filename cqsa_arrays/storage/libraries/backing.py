@@ -9,6 +9,7 @@ from typing import Any
 
 from ...system.library_internals import (
     dask_inlined,
+    dask_optimized_sources,
     dask_originals,
     h5netcdf_dataset,
     is_of_scipy_engine,
@@ -61,6 +62,7 @@ def sliced_by_dask(array: Any) -> Iterator[Any]:
     with suppress(*_UNTRACEABLE):
         yield from dask_originals(array)
         yield from dask_inlined(array)
+        yield from dask_optimized_sources(array)
 
 
 def backing_datasets(array: Any) -> Iterator[Any]:

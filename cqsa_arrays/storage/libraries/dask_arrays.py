@@ -18,6 +18,7 @@ from ...system.library_internals import (
 from ...system.lost_threads import note_lost_threads
 from ..metadata.conventions import library_of
 
+_MAX_THREADS: ContextVar[int | None] = ContextVar("dask_threads", default=None)
 _COMPUTE: ContextVar[Callable[[Any], Any] | None] = ContextVar("dask_compute", default=None)
 
 
@@ -41,7 +42,30 @@ def computed(collection: Any) -> Any:
     if holds_h5py_lock() and _can_replace_threads(collection):
         note_lost_threads()
         return computed_in_caller(collection)
+    max_threads = _MAX_THREADS.get()
+    if max_threads is not None and max_threads < _local_threads(collection):
+        return computed_in_caller(collection) if max_threads == 1 else collection.compute(num_workers=max_threads)
     return collection.compute()
+
+
+@contextmanager
+def limiting_threads(max_threads: int | None) -> Iterator[None]:
+    """Let ``computed`` use at most this many of Dask's local threads. None sets no limit."""
+    token = _MAX_THREADS.set(max_threads)
+    try:
+        yield
+    finally:
+        _MAX_THREADS.reset(token)
+
+
+def _local_threads(collection: Any) -> int:
+    """Return the size of Dask's own pool of threads; 0 if it would not compute ``collection``."""
+    import dask.system
+    import dask.threaded
+
+    if dask_scheduler(collection) is not dask.threaded.get or dask.config.get("pool", None) is not None:
+        return 0
+    return int(dask.config.get("num_workers", None) or dask.system.CPU_COUNT)
 
 
 def with_kept_locks(collection: Any) -> Any:

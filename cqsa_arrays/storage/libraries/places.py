@@ -25,6 +25,7 @@ from ..opening.adapters import is_dataset, virtual_array
 from ..parts.sources import PartsInput
 from ..source import Source
 from ..stored_array import StoredArray
+from ..zarr.version import require_zarr_3
 from .backing import backing_arrays
 from .dataset_names import name_in_file
 from .dataset_storage import storage_kind
@@ -131,6 +132,7 @@ def place_of_array(array: Any) -> FileRegion | None:
         return _place_of_tensorstore(array)
     if not is_zarr_array(array):
         return None
+    require_zarr_3("array")
     folder = _local_folder(array.store)
     return FileRegion(str(array.store_path) if folder is None else absolute_path(os.path.join(folder, array.path)))
 
@@ -206,6 +208,15 @@ def places_behind(array: Any) -> Iterator[FileRegion]:
     """Yield the places from which an array of another library reads, as far as they can be traced without a read."""
     for backing in backing_arrays(array):
         yield from _places_of_array(backing)
+
+
+def files_behind(array: Any) -> list[str]:
+    """Return the local files of ``places_behind``, sorted. A Zarr array has that of its metadata, as by its name."""
+    paths = set()
+    for place in places_behind(array):
+        paths.add(place.file)
+        paths.update(os.path.join(place.file, name) for name in _ZARR_METADATA)
+    return sorted(filter(os.path.isfile, paths))
 
 
 def _uses_dask(array: Any) -> bool:

@@ -10,7 +10,7 @@ import math
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,8 +18,14 @@ from typing import Any
 import numpy as np
 
 from ...system.caches import lazy_attribute
-from ...system.library_internals import dask_shared_elements, dask_waiting_bytes
-from .dask_arrays import dask_array_in
+from ...system.library_internals import (
+    dask_largest_chunk_bytes,
+    dask_shared_elements,
+    dask_shares_unsized_tasks,
+    dask_waiting_bytes,
+)
+from ...system.units import parse_bytes
+from .dask_arrays import dask_array_in, limiting_threads
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -27,6 +33,8 @@ logger = logging.getLogger("cqsa_arrays")
 SLICES_BEFORE_CHECK = 5
 # With fewer chunks along an axis, distant ones may have a common neighbour, which ``map_overlap`` reads for each.
 MIN_CHUNKS = 5
+# Chunks that one of Dask's threads holds: a task's input and its result, and the copy in which a chunk is decoded.
+THREAD_CHUNKS = 3
 
 
 @dataclass  # no slots: lazy attributes live in the instance's dictionary
@@ -37,6 +45,19 @@ class KeptResults:
     slice_dtype: np.dtype | None = None
     values: np.ndarray | None = None
     lock: threading.Lock = field(default_factory=threading.Lock)  # held while the values are computed
+    is_repeatable: bool = False  # whether it has passed ``refuse_changing_rows``
+    _repeats_work: bool | None = None
+
+    def repeats_work(self, axis: int) -> bool:
+        """Whether slices along ``axis`` would each compute much of the source again, as for a reduction."""
+        if self._repeats_work is None:
+            self._repeats_work = _shares_much(self.lazy, axis)
+        return self._repeats_work
+
+    @lazy_attribute
+    def thread_bytes(self) -> int:
+        """The memory of each thread that computes it. The chunks of its source may be much wider than its own."""
+        return max(1, THREAD_CHUNKS * dask_largest_chunk_bytes(self.lazy))
 
     @lazy_attribute
     def waiting_bytes(self) -> int:
@@ -52,7 +73,8 @@ class KeptResults:
 class RecomputationWatch:
     """Holds what one call keeps of its Dask arrays, and counts their slices, from any thread. It warns at most once."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory: float | str | None) -> None:
+        self.spare_memory = memory  # the call's budget, and later what its plan leaves of it
         self._lock = threading.Lock()
         self._slices: Counter[str] = Counter()
         self._has_warned = False
@@ -61,6 +83,14 @@ class RecomputationWatch:
     def kept_results(self, lazy: Any) -> KeptResults:
         """Return the record of a Dask array, which is the same whenever the call opens that array."""
         return self._kept.setdefault(id(lazy), KeptResults(lazy))  # users may give two arrays one name
+
+    def within_spare_memory(self, array: Any) -> AbstractContextManager[None]:
+        """Let Dask compute a mask or bias on as many threads as have room for the chunks of its source."""
+        lazy = dask_array_in(array)
+        if lazy is None or self.spare_memory is None:
+            return nullcontext()
+        spare_bytes = parse_bytes(self.spare_memory, "memory")
+        return limiting_threads(max(1, spare_bytes // self.kept_results(lazy).thread_bytes))
 
     def release(self) -> None:
         """Free the values, even if an error's traceback still refers to their sources."""
@@ -90,9 +120,9 @@ _WATCH: ContextVar[RecomputationWatch | None] = ContextVar("recomputation_watch"
 
 
 @contextmanager
-def watching_recomputation() -> Iterator[None]:
-    """Give the inputs that are opened in this block one watch, which all passes of a call share."""
-    watch = RecomputationWatch()
+def watching_recomputation(memory: float | str | None = None) -> Iterator[None]:
+    """Give the inputs that are opened in this block one watch, which all passes of a call with this budget share."""
+    watch = RecomputationWatch(memory)
     token = _WATCH.set(watch)
     try:
         yield
@@ -110,6 +140,34 @@ def kept_results_of(array: Any) -> KeptResults | None:
     """Return what the current call keeps of ``array``; None if ``watch_for`` has no watch for it."""
     watch = watch_for(array)
     return None if watch is None else watch.kept_results(dask_array_in(array))
+
+
+def note_spare_memory(spare_bytes: int) -> None:
+    """Tell the watch of the current call, if there is one, how much of the host's budget its plan leaves."""
+    watch = _WATCH.get()
+    if watch is not None:
+        watch.spare_memory = max(1, spare_bytes)
+
+
+def within_spare_memory(array: Any) -> AbstractContextManager[None]:
+    """Like the method of the current call's watch; it does nothing if ``watch_for`` has none for ``array``."""
+    watch = watch_for(array)
+    return nullcontext() if watch is None else watch.within_spare_memory(array)
+
+
+def _shares_much(array: Any, axis: int) -> bool:
+    """Whether the middle chunk shares much work with the first or with the last, as in a cumulative sum."""
+    try:
+        last = array.numblocks[axis] - 1
+        for pair in ((0, (last + 1) // 2), (last // 2, last)):
+            if 4 * dask_shared_elements(array, axis, pair) >= array.size or dask_shares_unsized_tasks(
+                array, axis, pair
+            ):
+                return True
+    except Exception:  # a graph may hold layers of any library
+        logger.debug("the graph of a Dask array cannot be examined", exc_info=True)
+        return True
+    return False
 
 
 def _is_recomputed(array: Any, axis: int | None) -> bool:

@@ -31,6 +31,7 @@ from ..metadata.conventions import (
     dataset_behind,
     is_hdf5_text,
     library_of,
+    names_bfloat16,
     nan_fill_of,
     owner_of_attributes,
     refuse_open_matlab_object,
@@ -44,13 +45,15 @@ from ..reading.chunk_grid import ChunkGrid
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
 from ..source import Source
 from .backing import backing_arrays
+from .blosc_chunks import with_checked_chunks
+from .changing_rows import refuse_changing_rows
 from .chunk_shapes import chunks_of, only_divides, stored_chunks_of
 from .dask_arrays import computed, with_kept_locks
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
 from .netcdf_cache import input_cache
 from .overlap import share_elements
-from .recomputation import kept_results_of, watch_for
+from .recomputation import kept_results_of, watch_for, within_spare_memory
 from .tensors import refuse_unreadable
 from .transposed import transposed_selection
 from .views import RowSliced, viewed_dataset
@@ -161,6 +164,8 @@ def sliceable(array: Any, argument: str) -> Any:
     """Return ``array`` with NumPy's slicing. A sparse matrix is copied, unless it has compressed rows."""
     if is_frame(array):
         return FrameArray(array, argument)
+    if library_of(array) == "zarr":
+        return with_checked_chunks(array)
     if library_of(array) == "tensorstore":  # a slice of a store keeps the indices of the whole
         return array.translate_to[0]
     if library_of(array) == "tables" and type(array).__name__ in ("Column", "Table"):
@@ -202,13 +207,14 @@ def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
 
 def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Like ``read_slice``, but masked elements stay masked."""
+    refuse_changing_rows(array, argument)
     with read_errors(argument, key):
         if library_of(array) == "h5py":
             dataset = viewed_dataset(array)
             refuse_placeholder(array if dataset is None else dataset, argument)
         refuse_open_matlab_object(owner_of_attributes(array), argument)
         block = _stored_slice(sliceable(array, argument), key, argument)
-    encoding = encoding_of(array, block.dtype, argument)
+    encoding = encoding_of(array, block.dtype, argument, elements=block)
     return block if encoding is None else encoding.decoded(block, argument)
 
 
@@ -226,7 +232,7 @@ def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
         if array.shape and holds_pytables_booleans(array):  # h5py cannot convert those of PyTables 3.12
             return read_bytes(array, key)
-    return as_block(array[key], argument)
+    return _dense_block(array[key], argument)
 
 
 def _is_foreign(array: Any) -> bool:
@@ -264,6 +270,11 @@ def _refuse_slices(array: Any, argument: str, fault: str) -> None:
 
 def as_block(part: Any, argument: str) -> np.ndarray:
     """Return an array of any library as a dense NumPy array, which is masked if it or an array in it has a mask."""
+    refuse_changing_rows(part, argument)
+    return _dense_block(part, argument)
+
+
+def _dense_block(part: Any, argument: str) -> np.ndarray:
     if type(part) is np.ndarray:
         return part
     if library_of(part) == "xarray":
@@ -313,6 +324,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
     """Return the type of the elements that slices have. Some libraries name the stored type, and decode the values."""
     if is_sparse(array):
         return np.dtype(array.dtype)
+    refuse_changing_rows(array, argument)  # each input that is read by slicing is first asked for its type
     array = sliceable(array, argument)
     if getattr(array.dtype, "kind", None) == "M":  # times; a slice would give objects if they have a time zone
         return np.dtype("datetime64[ns]")
@@ -324,7 +336,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
             return SUPPORTED[declared.name]  # in this machine's byte order, to which slices are converted
     dtype = _slice_dtype(array, argument)  # any other declared type may be decoded to floats
     refuse_open_matlab_object(array, argument)
-    if dtype.kind in "iu" and str(attributes_of(array).get("dtype")) == "bfloat16":
+    if dtype.kind in "iu" and names_bfloat16(attributes_of(array).get("dtype")):
         remedy = f"Pass an HDF5 dataset by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
         found = "integers that an attribute marks as bfloat16"
         sentence = "it holds integers that an attribute marks as the bits of bfloat16 numbers"
@@ -338,7 +350,7 @@ def _slice_dtype(array: Any, argument: str) -> np.dtype:
     if kept is not None and kept.slice_dtype is not None:
         return kept.slice_dtype
     key = (slice(0, 1),) * len(array.shape)
-    with read_errors(argument, key):
+    with read_errors(argument, key), within_spare_memory(array if argument in PAIR_INPUTS else None):
         dtype = _stored_slice(array, key, argument).dtype
     if kept is not None:
         kept.slice_dtype = dtype
@@ -532,9 +544,10 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         if is_sparse(array) and array.format == "csc" and layout.name == "dn":  # its columns are the tokens
             self._array = array
         self._use_chunks(self.chunks)
+        self._is_key_vector = label in PAIR_INPUTS and has_key_pieces(self) and not only_divides(array)
         # Dask would repeat a reduction for each piece of a key vector. So one that has room is computed whole.
-        may_keep = label in PAIR_INPUTS and has_key_pieces(self) and not only_divides(array)
-        self._kept = kept_results_of(array) if may_keep else None
+        kept = kept_results_of(array) if self._is_key_vector else None
+        self._kept = kept if kept is not None and kept.repeats_work(layout.name.index("d")) else None
         self._kept_bytes = 0  # its size, if the budget has room for it
 
     @property
@@ -580,9 +593,13 @@ class SlicedSource(SlicedInput, ChunkedTokens):
             self._kept.values = None
 
     def _library_slice(self, key: tuple[Any, ...], *, cuts_chunks: bool = False) -> np.ndarray:
-        values = self._kept_values()
-        if values is None:
+        watch = self._recomputation_watch
+        if watch is None or not self._is_key_vector:
             return super()._library_slice(key, cuts_chunks=cuts_chunks)
+        with watch.within_spare_memory(self.array):
+            values = self._kept_values()
+            if values is None:
+                return super()._library_slice(key, cuts_chunks=cuts_chunks)
         return _outer_slice(values, key)
 
     def _kept_values(self) -> np.ndarray | None:
@@ -592,7 +609,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
             return None
         with kept.lock:
             if kept.values is None and self._kept_bytes:
-                kept.values = as_block(kept.lazy, self._label)
+                kept.values = _dense_block(kept.lazy, self._label)
             return kept.values
 
     def _joined_grid(self) -> ChunkGrid:

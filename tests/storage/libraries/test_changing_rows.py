@@ -1,0 +1,182 @@
+"""Dask arrays whose rows change from one compute to the next are refused, and all others are accepted."""
+
+import os
+from functools import partial
+
+import dask
+import dask.array as da
+import numpy as np
+import pandas as pd
+import pytest
+import xarray as xr
+from dask.highlevelgraph import HighLevelGraph
+from support.cases.dense import assert_close
+from support.dask_cluster import local_client
+from support.ray_stand_in import Ray
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.distributed import attend
+from cqsa_arrays.storage.libraries import changing_rows
+
+X = np.random.default_rng(0).standard_normal((40, 4))
+SCORE = cqsa.gaussian(1)
+GENERATOR = np.random.default_rng(0)
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def tables():
+    pytest.importorskip("pyarrow")
+    return pytest.importorskip("dask.dataframe")
+
+
+def lazy():
+    return da.from_array(X, chunks=(10, 4))
+
+
+def from_store(prefix="zpartd-", make=X.copy):
+    """An array with the key of a shuffle. Dask's own tables need pyarrow."""
+    store = (f"{prefix}0",)
+    layer = {store: (make,), ("table", 0, 0): (np.copy, store)}
+    return da.Array(HighLevelGraph.from_collections("table", layer), "table", ((40,), (4,)), meta=X[:0]) + 0
+
+
+def shuffled():
+    return from_store(make=pytest.fail)  # it is refused before it is computed
+
+
+def bootstrap():
+    return lazy()[da.random.default_rng(0).choice(40, 40, chunks=10)]
+
+
+CALLS = {
+    "three arrays": lambda x: cqsa.attention(x, x[::-1], x),
+    "several passes": lambda x: cqsa.attention_backward(X, X, X, x),
+    "patches": lambda x: cqsa.log_sum_exp(cqsa.patches(x, 1, axes=0), X),
+    "bias": lambda x: cqsa.log_sum_exp(X, X[:4], bias=x),
+    "mask": lambda x: cqsa.log_sum_exp(X, X[:4], mask=x > -1),
+    "layer": cqsa.rms_norm,
+    "weights": lambda x: cqsa.linear(X, x),
+    "kernel matrix": lambda x: cqsa.kernel_matrix(x, score=SCORE),
+    "product": lambda x: cqsa.kernel_matrix(X, score=SCORE) @ x,
+    "job": lambda x: cqsa.attention(X, X, x, out="out.h5", options=cqsa.Options(durable=True)),
+    "cluster": lambda x: attend(Ray(), x, x, x, out="out.h5", memory="1GiB", lanes=1),
+    "list": lambda x: cqsa.attention(X[None, None], X[None, None], ([x],)),
+    "ids": lambda x: cqsa.segments((x[:, 0] > 0).astype(int)),
+    "ids in a list": lambda x: cqsa.segments(pd.Series([0] * 40), [(x[:, 0] > 0).astype(int)]),
+    "lengths": lambda x: cqsa.lengths((x[:, 0] > 0).astype(int)),
+    "table": lambda x: cqsa.table(x[:, 0]),
+}
+ARRAYS = {
+    "shuffle": (shuffled, "comes from a shuffle"),
+    "in xarray": (lambda: xr.DataArray(shuffled()), "comes from a shuffle"),
+    "draws": (bootstrap, "comes from random draws"),
+}
+
+
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+@pytest.mark.parametrize(("make", "text"), ARRAYS.values(), ids=ARRAYS)
+def test_each_use_is_refused_before_a_file_is_written(make, text, call):
+    with pytest.raises(cqsa.ArgumentError, match=text):
+        call(make())
+    assert os.listdir() == []
+
+
+def with_noise(block):
+    return block + GENERATOR.normal(size=block.shape)
+
+
+def with_seeded_noise(block, block_id=None):
+    return block + np.random.default_rng(block_id).normal(size=block.shape)
+
+
+def mapped(function, *arguments):
+    return lazy().map_blocks(function, *arguments, meta=X[:0])
+
+
+CHANGING = {
+    "choice": bootstrap,
+    "optimized": lambda: dask.optimize(bootstrap())[0],
+    "unseeded": lambda: mapped(lambda block: np.random.default_rng().permutation(block)),
+    "global generator": lambda: mapped(with_noise),
+    "inner function": lambda: mapped(lambda block: with_noise(block) + 1),
+    "argument": lambda: mapped(lambda block, source: source.permutation(block), GENERATOR),
+    "method": lambda: mapped(partial(GENERATOR.permutation, axis=0)),
+    "delayed": lambda: da.from_delayed(dask.delayed(with_noise)(X), X.shape, float),
+}
+REPEATING = {
+    "normal": lambda: da.random.default_rng(0).normal(size=X.shape, chunks=10),
+    "no seed": lambda: da.random.default_rng().normal(size=X.shape, chunks=10),
+    "permutation": lambda: da.random.default_rng(0).permutation(lazy()),
+    "legacy choice": lambda: lazy()[da.random.RandomState(0).choice(40, 40, chunks=10)],
+    "seed of each block": lambda: mapped(with_seeded_noise),
+    "other shuffle": lambda: from_store("shuffle-")[np.arange(40)[::-1]],
+}
+
+
+def assert_rows_are_paired(table):
+    out = cqsa.attention(X[:, :2], table[:, :2], table[:, 2:])
+    values = table.compute()
+    assert_close(out, cqsa.attention(X[:, :2], values[:, :2], values[:, 2:]))
+
+
+@pytest.mark.parametrize("make", CHANGING.values(), ids=CHANGING)
+def test_draws_that_change_are_refused_until_they_are_persisted(make):
+    table = make()
+    with pytest.raises(cqsa.ArgumentError, match=r"^k: it comes from random draws.*table = table\.persist\(\)"):
+        assert_rows_are_paired(table)
+    assert_rows_are_paired(table.persist())
+
+
+@pytest.mark.parametrize("make", REPEATING.values(), ids=REPEATING)
+def test_arrays_that_repeat_are_accepted(make, caplog):
+    assert_rows_are_paired(make())
+    assert caplog.messages == []
+
+
+def test_a_graph_without_draws_is_not_computed_for_the_check():
+    changing_rows.refuse_changing_rows(mapped(lambda block: pytest.fail("computed")) + REPEATING["normal"](), "x")
+
+
+def test_an_error_of_the_search_does_not_end_the_call(monkeypatch):
+    monkeypatch.setattr(changing_rows, "dask_has_unordered_shuffle", lambda _: 1 / 0)
+    assert_close(cqsa.rms_norm(from_store()), cqsa.rms_norm(X))
+
+
+def merged(tables, **keywords):
+    keys = tables.from_pandas(pd.DataFrame({"id": range(40), "k": X[:, 0]}), npartitions=4)
+    values = tables.from_pandas(pd.DataFrame({"id": range(40)[::-1], "v": X[::-1, 1]}), npartitions=4)
+    return keys.merge(values, on="id", **keywords)[["k", "v"]]
+
+
+def assert_columns_are_paired(table):
+    k, v = (table[name].to_dask_array(lengths=True) for name in "kv")
+    assert_close(cqsa.attention(X[:, 0], k, v), cqsa.attention(X[:, 0], X[:, 0], X[:, 1]))
+
+
+def assert_refused_until_persisted(table):
+    advice = r"table\.persist\(\)\.to_dask_array\(lengths=True\)"
+    with pytest.raises(cqsa.ArgumentError, match=advice):
+        cqsa.attention(X[:, :2], table, X)
+    with pytest.raises(cqsa.ArgumentError, match=f"^k: it comes from a shuffle.*{advice}"):
+        assert_columns_are_paired(table)
+    assert_columns_are_paired(table.persist())
+
+
+def test_a_merged_table_is_refused_until_it_is_persisted(tables):
+    assert_refused_until_persisted(merged(tables))
+
+
+@pytest.mark.slow
+def test_so_is_one_that_the_workers_of_a_cluster_shuffle(tables):
+    with local_client(processes=False):
+        assert_refused_until_persisted(merged(tables))
+        assert_refused_until_persisted(merged(tables).persist().shuffle("k"))
+
+
+def test_a_shuffle_by_tasks_keeps_its_order(tables):
+    assert_columns_are_paired(merged(tables, shuffle_method="tasks"))
