@@ -10,6 +10,8 @@ from dataclasses import dataclass, fields
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
+from ..system.library_internals import dask_with_kept_locks
+
 P = ParamSpec("P")
 T = TypeVar("T")
 Class = TypeVar("Class", bound=type)
@@ -45,7 +47,7 @@ class Recipe:
 def _in_memory(value: Any) -> Any:
     """Load a lazy array of xarray. Its source may not be picklable, or may be out of another process's reach."""
     is_of_xarray = has_labels(value) and hasattr(type(value), "compute")
-    return value.compute() if is_of_xarray else value
+    return dask_with_kept_locks(value).compute() if is_of_xarray else value
 
 
 def _recipe_after(operands: list[Any], name: str, *values: Any) -> Recipe:
@@ -57,7 +59,25 @@ def _named_recipe(name: str, *values: Any) -> Recipe:
 
 
 class Rebuildable:
-    """A base that gives a class with slots room for a Recipe, and weak references."""
+    """The base of the dataclasses that may have a Recipe. It gives one with slots room for it, and weak references."""
+
+    def __dask_tokenize__(self: Any) -> Any:
+        """Return what Dask makes a key of. It would take only the fields of a dataclass, which lack the labels."""
+        from dask.base import normalize_token
+
+        positions: dict[int, int] = {}
+        calls = []
+        for operand in nested_operands([self]):  # a flat list: a long chain would exceed the recursion limit
+            recipe = recipe_of(operand)
+            assert recipe is not None
+            arguments = [
+                (name, positions.get(id(value)), None if id(value) in positions else value)
+                for name, value in recipe.arguments.items()
+            ]
+            positions[id(operand)] = len(calls)
+            calls.append((recipe.function.__qualname__, arguments))
+        values = [getattr(self, field.name) for field in fields(self)]
+        return normalize_token((type(self), values, vars(self).get("_causal_offsets"), calls))
 
 
 def recipe_of(value: object) -> Recipe | None:

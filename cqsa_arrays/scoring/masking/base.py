@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from ...system.errors import ArgumentError, BudgetError
 from ...system.untraced import untraced
 from ..ranges import Range
-from ..recipes import keeps_labels
+from ..recipes import Rebuildable, keeps_labels
 from .numpy_functions import ArrayFunction
 
 # Beyond every row and key, and small enough that adding a row to it stays inside 64 bits.
@@ -62,7 +62,7 @@ def _operand_as_mask(operand: object, name: str) -> Mask:
     return Mask.operators.as_mask(operand)
 
 
-class Mask(ABC):
+class Mask(Rebuildable, ABC):
     """A rule that says which keys each query sees, returned by `causal`, `window` and the other mask functions.
 
     ``a & b`` shows the pairs that both masks show, and ``a | b`` the pairs that at least one of them shows. Either side

@@ -13,12 +13,13 @@ import numpy as np
 from ..expressions.formula import OPERATIONS, PRODUCT, SQUARE, cost_of
 from ..expressions.tree import TRANSPOSED, Node, from_json, nodes_of, of_tokens, shifted, substituted, to_json
 from ..ranges import Range
+from ..recipes import Rebuildable
 
 DISTANCES: Mapping[str, Node] = {"gaussian": ("negative", SQUARE), "laplacian": ("negative", ("sqrt", SQUARE))}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Score(ABC):
+class Score(Rebuildable, ABC):
     """The expression ``node`` of ``variable``, which kernels compute from the vectors of a pair.
 
     A user's ``formula`` replaces the built-in expression. In it, the heads of the call count from ``first_head``.

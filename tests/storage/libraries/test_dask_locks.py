@@ -1,10 +1,12 @@
 """Dask drops the lock of ``from_array`` from a read that it joins with a slice. Our reads must still take it."""
 
+import pickle
 import threading
 from collections import Counter
 
 import dask
 import dask.array as da
+import netCDF4
 import numpy as np
 import pytest
 import xarray as xr
@@ -89,6 +91,35 @@ def test_slices_of_drawn_graphs_take_the_lock():
         assert list(Recorder.reads) == ["locked"], (seed, names)
         counts.update(names)
     assert min(counts[name] for name in STEPS) >= 10
+
+
+@pytest.mark.parametrize("inline_array", [False, True])
+@pytest.mark.parametrize("step", [None, "add", "map", "transpose", "reduce", "join"])
+def test_slices_of_an_optimized_array_take_the_lock(step, inline_array):
+    lazy = locked(inline_array=inline_array)
+    [optimized] = dask.optimize(lazy if step is None else STEPS[step](lazy))
+    np.testing.assert_array_equal(read_slice(optimized, ROWS, "x"), X[ROWS])
+    assert list(Recorder.reads) == ["locked"]
+
+
+def test_a_netcdf_variable_whose_lock_dask_has_optimized_away_gets_another(tmp_path, monkeypatch):
+    with netCDF4.Dataset(tmp_path / "x.nc", "w") as file:
+        file.createDimension("time", len(X))
+        variable = file.createVariable("x", "f8", ("time",))
+        variable[:] = X[:, 0]
+        [optimized] = dask.optimize(da.from_array(variable, 20, lock=True)[3:30])
+        reads = []
+        monkeypatch.setattr(dask.utils.SerializableLock, "acquire", lambda lock: reads.append(lock))
+        monkeypatch.setattr(dask.utils.SerializableLock, "release", lambda lock: None)
+        with dask.config.set(scheduler="synchronous"):
+            np.testing.assert_array_equal(read_slice(optimized, slice(2, None), "x"), X[5:30, 0])
+    assert len(reads) == 2
+
+
+def test_pickling_a_mask_of_lazy_ids_takes_the_lock():
+    mask = cqsa.segments(xr.DataArray(locked()[ROWS][:, 0].astype(int), dims="time"))
+    assert pickle.loads(pickle.dumps(mask)) == mask
+    assert list(Recorder.reads) == ["locked"]
 
 
 @pytest.mark.parametrize("durable", [False, True])
