@@ -7,6 +7,7 @@ import re
 import secrets
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
 from typing import Any
@@ -19,16 +20,20 @@ from ..storage import check_target, read_whole
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
-from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, with_kept_locks
+from ..storage.integrity.file_state import state_at
+from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, dask_array_in, with_kept_locks
+from ..storage.libraries.places import files_behind
 from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
-from ..storage.metadata.conventions import library_of, missing_marks
+from ..storage.metadata.conventions import library_of
 from ..storage.metadata.dimensions import is_file_name, pandas_index
+from ..storage.metadata.encoding import marks_for_copy
 from ..storage.metadata.stored_labels import LEVELS
 from ..storage.writing.creation import no_room_error
 from ..storage.zarr.store import metadata_file
 from ..system.disks import rename_folder, require_free_space
-from ..system.errors import ArgumentError, as_storage_error
-from ..system.wording import type_phrase
+from ..system.errors import ArgumentError, StorageError, as_storage_error
+from ..system.library_internals import dask_has_same_tasks
+from ..system.wording import Call, Choice, type_phrase
 
 # The name of the values of an xarray.DataArray, in a group with their labels.
 VALUES = "cqsa_values"
@@ -47,14 +52,15 @@ def is_copied(array: Any) -> bool:
 class Copies:
     """Writes arrays block by block to the folder ``out + ".inputs"``. ``compute`` returns the value of a Dask array.
 
-    An unfinished job reuses the copies that were written for it. Otherwise arrays are written again: a copy is named
-    after its Dask array, but the data behind that name may have changed.
+    An unfinished job reuses the copies that were written for it, unless a file behind an array is newer. Otherwise
+    arrays are written again: a copy is named after its Dask array, but the data behind that name may have changed.
     """
 
     def __init__(self, compute: Callable[[Any], Any] = computed_in_caller) -> None:
         self.compute = compute
         self._written: set[str] = set()
         self._read_backs: dict[str, Any] = {}
+        self._arrays_by_name: dict[str, list[Any]] = {}
 
     def place_of(self, array: Any, argument: str, request: Request) -> str | None:
         """Return the path of a Zarr array with the content of ``array``; None unless it is a Dask or xarray array."""
@@ -62,8 +68,8 @@ class Copies:
             return None
         is_distributed = array.chunks is not None  # other arrays are in this process, or are read by it
         chunked = array if is_distributed else array.chunk("auto")
-        store = _store_of(chunked, request)
-        if not self._has_copy(store, request):
+        store = self._store_of(chunked, request, is_named_by_content=not is_distributed)
+        if not self._has_copy(store, array, request):
             with computing_with(self.compute):
                 dtype = element_type(array, argument)  # a packed variable of netCDF4 declares integers
             with as_storage_error(f"{argument} cannot be copied to {store}"):
@@ -79,25 +85,52 @@ class Copies:
         """
         if not is_copied(array) or array.chunks is None:
             return array
-        store = _store_of(array, request)
-        if not self._has_copy(store, request):
+        store = self._store_of(array, request)
+        if not self._has_copy(store, array, request):
             return array
         if store not in self._read_backs:  # inputs of the same array must stay the same
             values = _lazy_values(_values_in(store, array), is_masked=may_have_masked_elements(array))
             self._read_backs[store] = values if is_lazy(array) else array.copy(deep=False, data=values)
         return self._read_backs[store]
 
-    def _has_copy(self, store: str, request: Request) -> bool:
-        continues_job = is_unfinished(request.out) and not request.options.restart
-        return store in self._written or (continues_job and os.path.exists(store))
+    def _has_copy(self, store: str, array: Any, request: Request) -> bool:
+        return store in self._written or (_is_copy_of_job(store, request) and not _has_newer_files(array, store))
+
+    def _store_of(self, chunked: Any, request: Request, *, is_named_by_content: bool = False) -> str:
+        """Return the path of the copy of a Dask array, or of an xarray array that wraps one."""
+        from dask.base import tokenize
+
+        name = chunked.name if is_lazy(chunked) else f"xarray-{tokenize(chunked)}"
+        name = re.sub(r"[^0-9A-Za-z-]", "-", name)
+        if not is_named_by_content:
+            name += self._suffix(name.lower(), dask_array_in(chunked))  # a file system may ignore case
+        return f"{request.out}.inputs/{name}.zarr"
+
+    def _suffix(self, name: str, lazy: Any) -> str:
+        """Number the different arrays of one name, as ``x.chunk(token=50)`` makes them. The first has no suffix."""
+        arrays = self._arrays_by_name.setdefault(name, [])
+        for number, other in enumerate(arrays):
+            if other.name == lazy.name and dask_has_same_tasks(lazy, other):
+                return f"_{number}" if number else ""
+        arrays.append(lazy)
+        return self._suffix(name, lazy)
 
 
-def _store_of(chunked: Any, request: Request) -> str:
-    """Return the path of the copy of a Dask array, or of an xarray array that wraps one."""
-    from dask.base import tokenize
+def _is_copy_of_job(store: str, request: Request) -> bool:
+    """Whether ``store`` exists, and ``request`` continues the job for which it was written."""
+    return is_unfinished(request.out) and not request.options.restart and os.path.exists(store)
 
-    name = chunked.name if is_lazy(chunked) else f"xarray-{tokenize(chunked)}"
-    return f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', name)}.zarr"
+
+def _has_newer_files(array: Any, store: str) -> bool:
+    """Whether a file behind ``array`` may have been written or replaced since its copy in ``store`` was begun."""
+    with as_storage_error(f"the copy {store} cannot be read"):
+        copied_ns = os.stat(os.path.join(store, "zarr.json")).st_mtime_ns
+    for path in files_behind(array):
+        with suppress(OSError):  # the copy stands in for a file that is gone
+            state = state_at(path)
+            if max(state.mtime_ns, state.ctime_ns) >= copied_ns:
+                return True
+    return False
 
 
 def _values_in(store: str, array: Any) -> str:
@@ -164,12 +197,22 @@ def _copy(
         task_name = f"cqsa-copy-{secrets.token_hex(16)}"
         block_differs = lazy.map_blocks(write, chunks=(1,) * lazy.ndim, meta=meta, dtype=bool, name=task_name)
         if compute(with_kept_locks(block_differs.any())):
+            if _is_copy_of_job(store, request):
+                raise _other_values_error(argument, request.out)
             # Raise before the old copy is lost, if an existing output may not be replaced.
             check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
             shutil.rmtree(store, ignore_errors=True)
             rename_folder(temporary, store)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
+
+
+def _other_values_error(argument: str, out: str) -> StorageError:
+    return StorageError(
+        f"{argument}: its values have changed since the unfinished job of {out} copied them. To finish the job with"
+        " the old values, use ", Call("resume", out), ". To use the new ones, start over with ",
+        Choice("restart", True, rare=True), ".",
+    )  # fmt: skip
 
 
 def _comparable_array(store: str, name: str, new: Any) -> Any:
@@ -189,7 +232,7 @@ def _create(array: Any, dtype: np.dtype, argument: str, store: str, chunks: tupl
     """Return an empty Zarr array like ``array``, with its names and coordinates."""
     import zarr
 
-    marks = missing_marks(array, argument)
+    marks = marks_for_copy(array, dtype, argument)
     attributes: dict[str, Any] = {key: np.asarray(mark).tolist() for key, mark in marks.items()}
     if dtype == BFLOAT16:  # Zarr has no such type
         dtype = np.dtype(np.uint16)

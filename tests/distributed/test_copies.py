@@ -1,0 +1,86 @@
+"""Each Dask array of a call on a cluster has a copy of its own, which a stopped job uses only while it is right."""
+
+import os
+
+import dask.array as da
+import numpy as np
+import pytest
+import xarray as xr
+import zarr
+from support.cases.dense import assert_close
+from support.ray_stand_in import Ray
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.distributed import attend
+
+ARRAYS = np.random.default_rng(0).standard_normal((3, 30, 4))
+X = ARRAYS[0]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def interrupt():
+    raise KeyboardInterrupt
+
+
+def on_cluster(arrays, *, stops=False, **keywords):
+    ray = Ray(after_task=interrupt) if stops else Ray()
+    return attend(ray, *arrays, out="out.h5", memory="1GiB", lanes=2, **keywords)[...]
+
+
+def stop(arrays):
+    with pytest.raises(KeyboardInterrupt):
+        on_cluster(arrays, stops=True)
+
+
+ONE_NAME = {
+    "Dask": lambda array: da.from_array(array, (10, 4), name="x"),
+    "derived": lambda array: da.from_array(array, (10, 4), name="x") + 0,
+    "xarray": lambda array: xr.DataArray(array, dims=("token", "feature")).chunk(token=10),
+}
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@pytest.mark.parametrize("make", ONE_NAME.values(), ids=ONE_NAME)
+def test_arrays_of_one_name_stay_apart(make, is_stopped):
+    if is_stopped:
+        stop(map(make, ARRAYS))
+    assert_close(on_cluster(map(make, ARRAYS)), cqsa.attention(*ARRAYS))
+
+
+def test_so_do_names_that_give_one_file_name():
+    arrays = [da.from_array(array, name=name) for array, name in zip(ARRAYS, ("x y", "x.y", "x_y"), strict=True)]
+    assert_close(on_cluster(arrays), cqsa.attention(*ARRAYS))
+
+
+def test_equal_arrays_share_a_copy():
+    lazy = da.from_array(X, (10, 4))
+    on_cluster([lazy[:20] + 1 for _ in range(3)])
+    assert len(os.listdir("out.h5.inputs")) == 1
+
+
+def from_store():
+    return [da.from_zarr("x.zarr")] * 3
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_stopped_job_refuses_a_store_that_was_rewritten(restarts):
+    store = zarr.create_array("x.zarr", data=X, chunks=(10, 4))
+    stop(from_store())
+    store[:] = 2 * X
+    with pytest.raises(cqsa.StorageError, match=r"^q: its values have changed.*cqsa\.resume.*restart=True"):
+        on_cluster(from_store())
+    if restarts:
+        assert_close(on_cluster(from_store(), options=cqsa.Options(restart=True)), cqsa.attention(*[2 * X] * 3))
+    else:
+        assert_close(cqsa.resume("out.h5")[...], cqsa.attention(X, X, X))
+
+
+def test_it_goes_on_if_the_store_has_the_same_values():
+    store = zarr.create_array("x.zarr", data=X, chunks=(10, 4))
+    stop(from_store())
+    store[:] = X
+    assert_close(on_cluster(from_store()), cqsa.attention(X, X, X))
