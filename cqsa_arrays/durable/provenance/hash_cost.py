@@ -29,6 +29,8 @@ HEAD_S = 30e-6
 PART_S = 1e-3
 # The threads that a job on the CPU is assumed to have.
 ASSUMED_THREADS = 4
+# An array that is computed for each read is hashed up to this size. It has few chunks, which its samples compute too.
+MAX_COMPUTED_BYTES = 64 << 20
 # Slices of these libraries are only read. Those of others, such as Dask, may take any time to compute.
 _STORING_LIBRARIES = frozenset(
     ("h5netcdf", "h5py", "netCDF4", "numpy", "pandas", "scipy", "tables", "tensorstore", "zarr")
@@ -39,8 +41,19 @@ def cheap_to_hash(
     known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan],
     max_time_s: float | None = None,
 ) -> list[str]:  # fmt: skip
-    """Return the names of the ``known`` inputs that a job of these ``plans`` hashes: all that are stored, or none."""
-    names = [name for name in known if _is_stored(sources[name].innermost)]
+    """Return the names of the ``known`` inputs that a job of these ``plans`` hashes.
+
+    These are all that are stored, or none of them; and the small ones among the others.
+    """
+    stored = [name for name in known if _is_stored(sources[name].innermost)]
+    small = [name for name in known if name not in stored and known[name].element_bytes <= MAX_COMPUTED_BYTES]
+    return _all_if_cheap(stored, known, sources, plans, max_time_s) + small
+
+
+def _all_if_cheap(
+    names: list[str], known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan],
+    max_time_s: float | None,
+) -> list[str]:  # fmt: skip
     by_array = {array_key(known[name], sources[name]): known[name] for name in names}
     hashing_s = sum(map(_hashing_s, by_array.values()))
     if hashing_s <= CHEAP_S:

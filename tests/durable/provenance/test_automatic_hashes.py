@@ -225,10 +225,12 @@ def test_a_job_without_hashes_warns_once_of_a_new_time_and_goes_on(call, store, 
     assert not hashed
 
 
-def test_an_array_that_is_computed_is_not_hashed():
+@pytest.mark.parametrize(("limit_bytes", "expected"), [(1000, {"k", "v"}), (4000, {"q", "k", "v"})])
+def test_an_array_that_is_computed_is_hashed_only_if_it_is_small(monkeypatch, limit_bytes, expected):
+    monkeypatch.setattr("cqsa_arrays.durable.provenance.hash_cost.MAX_COMPUTED_BYTES", limit_bytes)
     lazy = dask.array.from_array(values((100, 4))) + 1
     cqsa.attention(lazy, values(), values(), out="out.h5", options=options())
-    assert {name for name, record in recorded_inputs().items() if "full" in record} == {"k", "v"}
+    assert {name for name, record in recorded_inputs().items() if "full" in record} == expected
 
 
 def test_a_store_whose_chunks_no_commit_lists_is_compared_at_the_end(monkeypatch, hashed):
