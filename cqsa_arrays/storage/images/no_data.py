@@ -13,7 +13,7 @@ _ROUNDING = 1e-3
 
 
 class NoData(NamedTuple):
-    """The ``value`` of missing cells. They may also hold the ``limit`` of a type, if the text is that limit rounded."""
+    """The ``value`` of missing cells. They may also hold the ``limit`` of a type, if the text is near or beyond it."""
 
     value: np.generic
     limit: np.generic | None = None
@@ -42,13 +42,13 @@ def parse_no_data(text: str, dtype: np.dtype) -> NoData | None:
     return NoData(dtype.type(int(number))) if limits.min <= number <= limits.max else None
 
 
-def _of_floats(number: float, dtype: np.dtype) -> NoData | None:
+def _of_floats(number: float, dtype: np.dtype) -> NoData:
     largest = float(np.finfo(dtype).max)
     for magnitude in (float(np.finfo(np.float32).max), largest):
         if magnitude <= largest and math.isclose(abs(number), magnitude, rel_tol=_ROUNDING) and dtype.itemsize >= 4:
             value = dtype.type(min(max(number, -largest), largest))
             limit = dtype.type(math.copysign(magnitude, number))
             return NoData(value, None if limit == value else limit)
-    if math.isfinite(number) and abs(number) > largest:
-        return None
+    if math.isfinite(number) and abs(number) > largest:  # its writer has let it overflow, or has clipped it
+        return NoData(dtype.type(math.copysign(math.inf, number)), dtype.type(math.copysign(largest, number)))
     return NoData(dtype.type(number))

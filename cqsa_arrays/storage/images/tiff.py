@@ -112,9 +112,8 @@ def _no_data(page: Any, warnings: list[str]) -> NoData | None:
     except ValueError:
         warnings.append(f"its no-data value {text!r} is not a number, and is ignored")
         return None
-    # No integer equals a value beyond its type. But such a value may have become infinite as a float, or be a bit.
-    if no_data is None and page.dtype.kind in "fb":
-        warnings.append(f"a copy of {page.dtype.name} cannot carry its no-data value {text}, so no gaps are marked")
+    if page.dtype.kind == "b":
+        warnings.append(f"the copy lacks its no-data value {text}, because booleans have no fill value")
     return no_data
 
 

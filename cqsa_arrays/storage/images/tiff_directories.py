@@ -18,8 +18,8 @@ _FORMAT_TAGS = frozenset({256, 257, 258, 259, 262, 266, 277, 284, 317, 339})
 # Offsets and lengths of strips and tiles, their sizes, and the tables of JPEG.
 _SEGMENT_TAGS = frozenset({273, 278, 279, 322, 323, 324, 325, 347})
 _PIXEL_TAGS = _FORMAT_TAGS | _SEGMENT_TAGS
-# The description, the planes of MetaMorph, the axes of Zeiss, and the no-data value of GDAL.
-_MEANING_TAGS = frozenset({270, 33628, 33629, 34412, 42113})
+# The description, the planes of MetaMorph, the axes of Zeiss, and the scale and the no-data value of GDAL.
+_MEANING_TAGS = frozenset({270, 33628, 33629, 34412, 42112, 42113})
 _TYPE_BYTES = {number: struct.calcsize(f"<{code}") for number, code in tifffile.TIFF.DATA_FORMATS.items()}
 _MAX_ENTRIES = 4096  # tifffile ends the chain at a larger directory
 _MAX_SCANIMAGE_OFFSET = 2**31

@@ -75,9 +75,10 @@ class SeriesSelector:
             description = OmeDescription(file.ome_metadata, {file.filename, os.path.basename(self._path)})
         except ParseError:
             return self._select_in(file) if file.is_shaped else self._select_pages()
-        has_other_files = any(image.is_own and image.other_files for image in description.images)
-        if not self._pattern_files and (description.binary_only or (file.is_shaped and has_other_files)):
-            self.warnings.append("only its own pages are copied, without the other files of its OME set")
+        if description.binary_only and not self._pattern_files:
+            self.warnings.append("another file describes its OME set, so only its own pages are copied, as they are")
+        if file.is_shaped:
+            self._refuse_part_of_series(description)
         if file.is_shaped or not description.images:
             return self._select_in(self._reopened(is_ome=False))
         if self._is_single_slice():
@@ -206,6 +207,14 @@ class SeriesSelector:
             sentence = f"the pattern matches {self._path}, whose series includes other files"
             remedy = "Name that file alone, without a pattern."
             raise ArgumentError("source", found, "files that are complete", remedy, sentence=sentence)
+
+    def _refuse_part_of_series(self, description: OmeDescription) -> None:
+        """Raise ArgumentError if the file's own pages would be copied in place of a series that spans other files."""
+        has_other_files = any(image.is_own and image.other_files for image in description.images)
+        if has_other_files and self._choice is None and not self._pattern_files:
+            found = "only a part of its OME series"
+            remedy = "Stack all its files with a quoted pattern, or pass --series 0 to copy only this one."
+            raise ArgumentError("source", found, "a whole image", remedy, sentence=f"{self._path} has {found}")
 
     def _chosen_numbers(self, count: int, default: int) -> list[int]:
         if self._choice is None:

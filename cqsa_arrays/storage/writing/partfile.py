@@ -178,9 +178,6 @@ def note_image_name(out: object) -> None:
     logger.info(text, out, image_format.name, image_format.library)
 
 
-warn_of_image_name = note_image_name
-
-
 def is_taken(path: str) -> bool:
     """Whether an output at ``path`` would replace something. A Zarr store may take the place of an empty folder."""
     if is_zarr_name(path):

@@ -9,6 +9,7 @@ import pytest
 import tifffile
 from support.cases.image_copies import assert_same, copy_and_warnings, copy_of, refusal
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.storage.images import image
 
 VALUES = np.arange(24, dtype="i2").reshape(4, 6)
@@ -58,10 +59,32 @@ def test_each_slice_has_its_own_scale():
     assert_same(copy_of("a*.tif"), np.stack([np.where(VALUES == 7, np.nan, VALUES), VALUES / 2]))
 
 
-@pytest.mark.parametrize(("dtype", "text"), [("f4", "-1.7976931348623157e+308"), ("f2", "-99999"), ("?", "0")])
-def test_a_no_data_value_that_the_copy_cannot_carry_gets_a_warning(dtype, text, capsys):
-    tifffile.imwrite("a.tif", VALUES.astype(dtype), extratags=[(42113, "s", 0, text, True)])
-    assert f"cannot carry its no-data value {text}" in copy_and_warnings(capsys, "a.tif")[1]
+@pytest.mark.parametrize(("dtype", "text"), [("f4", "-1.7976931348623157e+308"), ("f2", "-99999")])
+def test_a_no_data_value_beyond_the_type_marks_the_cells_that_have_overflowed_or_were_clipped(dtype, text, capsys):
+    values = VALUES.astype(dtype)
+    values[0, :2] = -np.inf, np.finfo(dtype).min
+    tifffile.imwrite("a.tif", values, extratags=[(42113, "s", 0, text, True)])
+    expected = np.where(VALUES < 2, np.nan, VALUES).astype(dtype)
+    assert_same(copy_and_warnings(capsys, "a.tif")[0], expected)
+    copy_of("a.tif")
+    assert_same(cqsa.open("copy.h5:/image")[...], expected)
+
+
+def test_booleans_are_copied_without_their_no_data_value(capsys):
+    tifffile.imwrite("a.tif", VALUES > 7, extratags=[(42113, "s", 0, "0", True)])
+    copy, warnings = copy_and_warnings(capsys, "a.tif")
+    assert_same(copy, VALUES > 7)
+    assert "lacks its no-data value 0" in warnings
+
+
+def test_a_file_whose_scale_is_cut_off_is_refused(capsys):
+    tifffile.imwrite("a.tif", VALUES, extratags=[scaling_tag([("scale", 0, "0.5")])])
+    with tifffile.TiffFile("a.tif") as file:
+        entry = file.pages.first.tags[42112].offset
+    with open("a.tif", "r+b") as stream:
+        stream.seek(entry + 8)  # the offset of its text
+        stream.write(struct.pack("<I", 1 << 20))
+    assert "tag 42112" in refusal(capsys, "a.tif")
 
 
 IMOD_FLAG = {152: b"IMOD" + struct.pack("<i", 17)}

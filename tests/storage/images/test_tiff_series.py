@@ -195,12 +195,12 @@ def test_pages_that_no_description_mentions_are_refused(kind, capsys):
     assert_same(copy_of("a.tif", 0), VOLUME)
 
 
-def test_a_file_of_an_ome_set_that_tifffile_has_described_too_gets_a_warning(capsys):
+def test_a_file_of_an_ome_set_that_tifffile_has_described_too_is_copied_only_on_request(capsys):
     write_ome_set(STACKS[:1], SPLITS["depths"])
     tifffile.imwrite("z1.ome.tif", VOLUME[1], description=tifffile.tiffcomment("z1.ome.tif"), ome=False)
-    copy, warnings = copy_and_warnings(capsys, "z1.ome.tif")
-    assert_same(copy, tifffile.imread("z1.ome.tif"))
-    assert "only its own pages" in warnings
+    assert "quoted pattern, or pass --series 0" in refusal(capsys, "z1.ome.tif")
+    assert_same(copy_of("z1.ome.tif", 0), tifffile.imread("z1.ome.tif"))
+    assert_same(copy_of("z*.ome.tif"), VOLUME)
 
 
 def test_a_file_that_another_file_describes_gets_a_warning(capsys):
