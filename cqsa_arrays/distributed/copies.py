@@ -20,9 +20,9 @@ from ..storage import check_target, read_whole
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
-from ..storage.integrity.file_state import state_at
+from ..storage.integrity.file_state import ZARR_METADATA, state_at
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, dask_array_in, with_kept_locks
-from ..storage.libraries.places import files_behind
+from ..storage.libraries.places import places_behind
 from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
 from ..storage.metadata.conventions import library_of
 from ..storage.metadata.dimensions import is_file_name, pandas_index
@@ -125,7 +125,9 @@ def _has_newer_files(array: Any, store: str) -> bool:
     """Whether a file behind ``array`` may have been written or replaced since its copy in ``store`` was begun."""
     with as_storage_error(f"the copy {store} cannot be read"):
         copied_ns = os.stat(os.path.join(store, "zarr.json")).st_mtime_ns
-    for path in files_behind(array):
+    paths = {place.file for place in places_behind(array)}
+    paths |= {os.path.join(path, name) for path in paths for name in ZARR_METADATA}  # these stand for all chunks
+    for path in paths:
         with suppress(OSError):  # the copy stands in for a file that is gone
             state = state_at(path)
             if max(state.mtime_ns, state.ctime_ns) >= copied_ns:

@@ -7,19 +7,17 @@ so only its elements are sampled.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...system.disks import absolute_path
 from ...system.errors import StorageError
-from ...system.library_internals import dask_originals, h5netcdf_dataset, xarray_wrapped
 from ...system.platforms import host
 from ..inputs import Inputs
+from ..libraries.places import files_read_by
 from ..libraries.sliced import SlicedInput
-from ..libraries.views import viewed_dataset
-from ..metadata.conventions import library_of
 from ..parts.sources import PartsInput
 from ..source import Source
 from ..stored_array import VIRTUAL, StoredArray
@@ -79,7 +77,7 @@ class ChangeWatch:
                     if path.lower().endswith(ARCHIVES):
                         self._watch_name(name, path)
                 else:  # an array in memory, or one that another library reads from files
-                    for path in filter(os.path.exists, _files_of(array)):
+                    for path in files_read_by(array):
                         self._watch_name(name, absolute_path(path))
             except FileNotFoundError:
                 raise _changed_error(name, str(path)) from None
@@ -163,7 +161,7 @@ def files_behind(source: Source) -> tuple[str, ...]:
     elif "path" in source.identity:
         paths = [str(source.identity["path"])]
     else:
-        paths = [absolute_path(path) for path in _files_of(getattr(source, "array", None))]
+        paths = [absolute_path(path) for path in files_read_by(getattr(source, "array", None))]
     return tuple(dict.fromkeys(paths))
 
 
@@ -188,31 +186,6 @@ def _fingerprint(path: str) -> int:
             status = os.stat(file)
             total += hash((file, status.st_size, status.st_mtime_ns))
     return total
-
-
-def _files_of(array: Any) -> Iterator[str]:
-    """Yield the local files and folders from which an array of another library reads, as far as they can be traced."""
-    with suppress(AttributeError, KeyError, TypeError, ValueError):  # a store may have no folder, and a file be closed
-        match library_of(array):
-            case "zarr":
-                yield os.path.join(array.store.root, array.path)
-            case "tensorstore" if array.kvstore.spec().to_json()["driver"] == "file":  # a relative path has no URL
-                yield array.kvstore.path
-            case "netCDF4":
-                yield array.group().filepath()
-            case "h5py" if (dataset := viewed_dataset(array)) is not None:  # a view, such as dataset.astype("f8")
-                yield from _files_of(dataset)
-            case "h5py" if array.file.mode == "r":  # a file open for writing gets new times without new data
-                from ..h5.file_path import path_of
-
-                yield path_of(array.file)
-            case "dask":
-                for original in dask_originals(array):
-                    yield from _files_of(original)
-            case "xarray":
-                yield from _files_of(xarray_wrapped(array))
-            case "h5netcdf":
-                yield from _files_of(h5netcdf_dataset(array))
 
 
 def _changed_error(name: str, path: str) -> StorageError:

@@ -34,6 +34,7 @@ from .overlap import at_address, share_elements
 from .sliced import NETCDF_LOCK, SlicedInput
 
 _ZARR_METADATA = ("zarr.json", ".zarray")
+_READING_LIBRARIES = frozenset(("dask", "h5netcdf", "h5py", "netCDF4", "tables", "tensorstore", "xarray", "zarr"))
 _FILE_ADDRESS = 1 << 12  # stands for the first byte of a file; an array cannot be at the address 0
 
 
@@ -210,13 +211,26 @@ def places_behind(array: Any) -> Iterator[FileRegion]:
         yield from _places_of_array(backing)
 
 
-def files_behind(array: Any) -> list[str]:
-    """Return the local files of ``places_behind``, sorted. A Zarr array has that of its metadata, as by its name."""
-    paths = set()
-    for place in places_behind(array):
-        paths.add(place.file)
-        paths.update(os.path.join(place.file, name) for name in _ZARR_METADATA)
-    return sorted(filter(os.path.isfile, paths))
+def files_read_by(array: Any) -> list[str]:
+    """Return the local files and folders that another library reads for ``array``, as far as they can be traced.
+
+    Maps, and files that are open for writing, are left out: they can get new times without new data.
+    """
+    if library_of(array) not in _READING_LIBRARIES:
+        return []
+    paths = []
+    with suppress(AttributeError, KeyError, TypeError, ValueError):  # a file may be closed
+        for backing in filter(_is_only_read, backing_arrays(array)):
+            paths += [place.file for place in _places_of_array(backing)]
+    return list(filter(os.path.exists, dict.fromkeys(paths)))
+
+
+def _is_only_read(array: Any) -> bool:
+    if is_dataset(array):
+        return bool(array.file.mode == "r")
+    if library_of(array) == "tables":
+        return bool(getattr(array, "table", array)._v_file.mode == "r")
+    return not isinstance(array, np.ndarray)
 
 
 def _uses_dask(array: Any) -> bool:
