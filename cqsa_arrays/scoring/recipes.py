@@ -154,7 +154,9 @@ def keeps_labels(
             call = inspect.signature(function).bind(*args, **kwargs)
             call.arguments = {name: kept(value, name) for name, value in call.arguments.items()}
             result = copy.copy(function(*call.args, **call.kwargs))  # an operator may return one of its operands
-            vars(result)["_label_recipe"] = Recipe(build, call.arguments, partners, by_position)
+            # The file of a lazy array may change. It is loaded only now, so that ``function`` has checked it as given.
+            loaded = {name: _in_memory(value) for name, value in call.arguments.items() if name in partners}
+            vars(result)["_label_recipe"] = Recipe(build, call.arguments | loaded, partners, by_position)
             return result
 
         return build
