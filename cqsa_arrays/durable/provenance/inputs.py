@@ -335,8 +335,11 @@ def _describe_parts(files: PartFiles, full: bool, check: Check) -> KnownInput:
         for part, content in zip(array.parts, contents, strict=True)
     )
     size, sample, whole_hash, _ = combined(contents, files.arrangement())
+    # Stored records have float64 for rebased times of uint64, which calls convert to that type.
+    has_signed_times = any(part.encoding is not None and part.encoding.is_signed_time for part in array.parts)
+    dtype = "float64" if has_signed_times else array.dtype.name
     return KnownInput(
-        array.layout.name, array.shape, array.dtype.name, size, sample, whole_hash, hints=hints,
+        array.layout.name, array.shape, dtype, size, sample, whole_hash, hints=hints,
         transposed=array.transposed, virtual=array.kind != JOINED, parts=parts,
     )  # fmt: skip
 

@@ -40,7 +40,3 @@ def _categories_error(first: Codes, second: Codes, argument: str) -> ArgumentErr
         " pandas.api.types.union_categoricals(columns, ignore_order=True).codes."
     )
     return ArgumentError(argument, f"the codes {places}", "codes of the same categories", remedy, sentence=sentence)
-
-
-def warn_of_different_categories(array: StoredArray, locking: Locking) -> None:
-    joined_codes(array, "array", locking)

@@ -63,8 +63,11 @@ def counted_from(part: StoredArray, origin: TimeUnit | None) -> StoredArray:
     """Return ``part`` with its times counted from the origin of that unit; for None, from its own."""
     shift = Fraction(0) if origin is None or part.time_unit is None else _shift(part.time_unit, origin)
     encoding = part.encoding or Encoding(part.dtype, part.dtype, part.dtype)
-    if part.encoding is None and not shift:
+    # Beside the shifted parts, which are int64, uint64 would be promoted to floats.
+    is_signed_time = origin is not None and encoding.number_dtype.name == "uint64"
+    if part.encoding is None and not (shift or is_signed_time):
         return part
+    encoding = replace(encoding, is_signed_time=is_signed_time)
     return replace(part, encoding=encoding.with_time_shift(int(shift) if shift.denominator == 1 else float(shift)))
 
 

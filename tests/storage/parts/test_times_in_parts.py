@@ -1,6 +1,7 @@
 """Times in parts may each have their own origin. They count from that of the first part."""
 
 import ast
+import json
 import os
 import pickle
 import re
@@ -347,3 +348,12 @@ def test_a_copy_keeps_the_calendar():
         time = file["time"]
         dates = cftime.num2date(np.ravel(time), time.attrs["units"], time.attrs["calendar"])
     assert list(dates) == [cftime.DatetimeNoLeap(2024, month, day) for month in (2, 3) for day in (1, 2)]
+
+
+def test_the_record_of_unsigned_times_has_the_type_of_stored_records():
+    for year in (2001, 2002):
+        save(f"t-{year}", np.arange(9, dtype="u8"), units=f"days since {year}-01-01")
+    cqsa.attention(*["t-*.h5:/x"] * 3, score=cqsa.gaussian(3), out="out.h5")
+    assert cqsa.verify("out.h5").passed
+    with h5py.File("out.h5") as file:
+        assert json.loads(file.attrs["inputs"])["q"]["dtype"] == "float64"
