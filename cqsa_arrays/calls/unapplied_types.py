@@ -18,6 +18,7 @@ from ..storage.libraries.sliced import is_frame
 from ..storage.metadata.conventions import is_read_by_xarray, library_of, owner_of_attributes, zero_fill_attributes
 from ..storage.metadata.encoding import STORING_LIBRARIES, UnappliedType, encoding_of, unapplied_type
 from ..storage.opening.adapters import is_dataset, is_plain, is_short_in_h5netcdf
+from ..storage.opening.meanings import refuse_missing_entries
 from ..storage.scanning import flat_pieces
 from ..system.errors import ArgumentError
 from ..system.library_internals import dask_prototype
@@ -33,7 +34,9 @@ def check_stored_values(checked: Pass, shown_names: Mapping[str, str] | None = N
         if array is None or is_plain(array):
             continue
         shown_name = shown_names[name] if shown_names else name
-        refuse_hidden_zeros(array, "mask" if name in MASKS else shown_name)
+        argument = "mask" if name in MASKS else shown_name
+        refuse_hidden_zeros(array, argument)
+        refuse_missing_entries(array, argument)
         if name in MASKS:
             continue
         types = _unapplied_types(checked, name, array)

@@ -47,6 +47,7 @@ from ..storage.metadata.default_dimensions import completed_dimensions
 from ..storage.metadata.quantities import unit_attributes
 from ..storage.metadata.unit_names import CALENDAR
 from ..storage.opening.inspection import input_names
+from ..storage.opening.meanings import refuse_missing_entries
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
 from ..storage.reading.cache_space import leave_disk_space
 from ..storage.reading.chunked_tokens import copied_cell
@@ -82,6 +83,7 @@ def check_copyable(arrays: Mapping[str, DiskArray], *, keeps_type: bool) -> None
     """Raise ArgumentError if a copy would lose the meaning of ``arrays``, which are given by name."""
     for name, array in arrays.items():
         array.check_axes(name)
+        refuse_missing_entries(array, name)
         refuse_lost_sign({file.unapplied_type for file in array.stored.files}, name)
         if not keeps_type and any(file.holds_flags for file in array.stored.files):
             raise kept_type_error(name, "flags")

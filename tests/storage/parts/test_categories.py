@@ -229,3 +229,52 @@ def test_tables_of_unlike_codes_are_refused_with_advice_that_works():
         with h5py.File(path) as file:
             codes.append(anndata.io.read_elem(file["obs/donor"]).set_categories(["a", "b", "c"]).codes)
     assert_close(attend_to_equal(*codes), by_names(["a", "c"], ["a", "b", "c"]))
+
+
+def write_ages(path, ages):
+    """Write a nullable column with AnnData, and return its group."""
+    pytest.importorskip("zarr.core.dtype")
+    if path.endswith(".zarr"):
+        anndata.io.write_elem(zarr.open_group(path, zarr_format=2), "age", pandas.array(ages, "Int64"))
+        return zarr.open_group(path, mode="r")["age"]
+    with h5py.File(path, "w") as file:
+        anndata.io.write_elem(file, "age", pandas.array(ages, "Int64"))
+    return h5py.File(path)["age"]
+
+
+USES_OF_A_COLUMN = {
+    "values": lambda column: cqsa.attention(X, X, column),
+    "bias": lambda column: cqsa.log_sum_exp(X, X, bias=column),
+    "mask": lambda column: cqsa.attention(X, X, X, mask=column),
+    "ids": attend,
+    "table": lambda column: cqsa.table(column)[:],
+    "rows": lambda column: cqsa.map_rows(lambda rows: rows / 2, column),
+    "points": lambda column: cqsa.kernel_matrix(column, score=cqsa.gaussian(1)) @ X,
+}
+
+
+@pytest.mark.parametrize("use", USES_OF_A_COLUMN.values(), ids=USES_OF_A_COLUMN)
+@pytest.mark.parametrize("name", ["cells.h5ad:/age/values", "cell?.h5ad:/age/values", "cells.zarr/age/values"])
+def test_placeholders_of_a_nullable_column_are_refused(name, use):
+    path = "cells.zarr" if "zarr" in name else "cells.h5ad"
+    ages = np.arange(40) % 2
+    write_ages(path, ages)
+    assert_close(use(name), use(ages))
+    group = write_ages(path, [None, *ages[1:]])
+    for column in (name, group["values"]):
+        with refused(match="placeholders for its missing entries"):
+            use(column)
+
+
+def test_a_nullable_column_is_loaded_as_advised():
+    group = write_ages("cells.h5ad", [None, 60] * 20)
+    ages = anndata.io.read_elem(group).to_numpy(float, na_value=np.nan)
+    assert_close(cqsa.attention(X, X, ages, mask=~np.isnan(ages)), np.full((40, 1), 60.0))
+
+
+def test_convert_refuses_placeholders(capsys):
+    write_ages("cells.h5ad", [None, 60] * 20)
+    done = run_command(capsys, "convert", "--q", "cells.h5ad:/age/values", "-o", "copy.h5")
+    assert done.code != 0
+    assert "placeholders" in done.err
+    assert not os.path.exists("copy.h5")
