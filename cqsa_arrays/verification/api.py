@@ -52,7 +52,7 @@ from .result_files import check_written_by_call, output_file_of
 from .row_search import MAX_PLACES
 from .samples import check_sample
 from .tolerance import Report
-from .unfinished_replacement import warn_of_unfinished_replacement
+from .unfinished_replacement import note_unfinished_replacement
 
 
 @untraced
@@ -174,7 +174,7 @@ def verify(
         raise TypeError(f"verify() takes no {name} argument for an output file, which records its own call")
     is_full = check_inputs == "full"
     path = os.fsdecode(path)
-    warn_of_unfinished_replacement(path)
+    note_unfinished_replacement(path)
     call = opened_inputs(path, locking, named, "full" if is_full else "sampled")
     call.refuse_misreading()
     refuse_unused_places(path, named, call.inputs, call.attention)

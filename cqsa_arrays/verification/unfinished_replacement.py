@@ -25,6 +25,3 @@ def note_unfinished_replacement(path: str) -> None:
                 "%s is an older result: the job that will replace it is unfinished (%.2f%% done). Finish that job, and"
                 " check again", path, 100 * status.share,
             )  # fmt: skip
-
-
-warn_of_unfinished_replacement = note_unfinished_replacement
