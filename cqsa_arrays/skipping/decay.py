@@ -57,6 +57,8 @@ class Decay(ABC):
     is_monotonic: ClassVar[bool]
     # The largest floor at any distance.
     best_floor: float
+    # An upper bound on the score at any distance.
+    ceiling: float
 
     @abstractmethod
     def floor_at(self, squares: np.ndarray) -> np.ndarray:
@@ -78,6 +80,7 @@ class BuiltInDecay(Decay):
     """Minus the squared distance, or minus its root if ``takes_root``."""
 
     is_monotonic = True
+    ceiling = 0.0
 
     def __init__(self, rounding: DistanceRounding, *, takes_root: bool) -> None:
         self._rounding = rounding
@@ -113,6 +116,7 @@ class FormulaDecay(Decay):
         self._running_floors = np.minimum.accumulate(self._floors)
         # The highest score of each piece and of all farther ones. It is negated, because searchsorted needs it to rise.
         self._minus_ceilings = -np.maximum.accumulate(pieces.ceilings[:count][::-1])[::-1]
+        self.ceiling = -float(self._minus_ceilings[0])
         # Entry n is the reach if only the first n pieces can attain a score.
         self._reaches = np.concatenate([[-1], pieces.starts[1:count], [np.inf]])
 

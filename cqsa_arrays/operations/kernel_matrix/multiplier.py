@@ -15,6 +15,7 @@ from ...calls.run import execute
 from ...calls.skipping import skipping, with_verdict
 from ...engine import make_ready
 from ...scoring.ranges import Range
+from ...skipping.verdict import NORMALIZER, Relevance
 from ...storage import ArraySink, Layout, Output, TokenSource, copy_elements
 from ...storage.dtypes import block_rows
 from ...system.caches import clear_plan_caches
@@ -71,14 +72,16 @@ class _Planned(NamedTuple):
 class Multiplier:
     """Keeps the search of the points of a ``checked`` pass, and a plan for each number of columns that occurs.
 
-    The pass has the inputs q and k. Only one thread at a time may multiply. Raises BudgetError or DeviceError.
+    The pass has the inputs q and k. The search is made if it pays within this many ``products``. Only one thread at a
+    time may multiply. Raises BudgetError or DeviceError.
     """
 
-    def __init__(self, checked: Pass) -> None:
+    def __init__(self, checked: Pass, relevance: Relevance = NORMALIZER, products: int = EXPECTED_PRODUCTS) -> None:
         dtype = checked.rows.dtype
         # Plans need only the kind and the type of the result. Each product has an array of its own.
-        request = replace(checked.request, reduction=KernelProduct(), out=np.empty((0, 1), dtype), dtype=None)
-        expected_runs = max(request.state.expected_runs, EXPECTED_PRODUCTS)
+        reduction = KernelProduct(relevance=relevance)
+        request = replace(checked.request, reduction=reduction, out=np.empty((0, 1), dtype), dtype=None)
+        expected_runs = max(request.state.expected_runs, products)
         self._checked = replace(checked, request=request.with_state(expected_runs=expected_runs))
         self._planned: dict[int, _Planned] = {}
         self._max_columns = MAX_COLUMNS
@@ -92,6 +95,16 @@ class Multiplier:
         self._planned[1] = self._plan(1)
         self._verdict = self._planned[1].job.plan.problem.skipping  # without a sorted copy of those values
         self.gpus = self._planned[1].job.gpus
+
+    @property
+    def skips(self) -> bool:
+        """Whether its products leave out entries."""
+        return self._verdict is not None
+
+    @property
+    def held_bytes(self) -> int:
+        """The host memory that it keeps between products."""
+        return 0 if self._verdict is None else self._verdict.held_bytes
 
     def multiply(self, v: np.ndarray) -> np.ndarray:
         """Return the product (N, C) with the columns ``v`` (M, C)."""
@@ -157,7 +170,7 @@ class Multiplier:
             checked = replace(checked, inputs=order.inputs)
         budget = resolve_budget(request.memory, request.options, None, (gpu,))
         device_bytes = int(budget.memory_bytes * budget_share)
-        held_bytes = request.state.earlier_bytes + (0 if verdict is None else verdict.held_bytes)
+        held_bytes = request.state.earlier_bytes + self.held_bytes
         host_bytes = (budget.host_bytes or budget.memory_bytes) - held_bytes
         return cuda_multiplier.DeviceMultiplier(checked, order, gpu, device_bytes=device_bytes, host_bytes=host_bytes)
 

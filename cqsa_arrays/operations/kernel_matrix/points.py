@@ -16,25 +16,43 @@ from ...system.maps import allocate
 _ONLY_HEAD = (0, 0)
 
 
-def copy_of(points: TokenSource, dtype: str, name: str, room_bytes: int, scratch: str | None) -> TokenSource:
+def copy_of(
+    points: TokenSource, dtype: str, name: str, room_bytes: int, scratch: str | None, chosen: np.ndarray | None = None
+) -> TokenSource:
     """Return a copy of ``points`` as ``dtype``: in memory if it fits ``room_bytes``, or else in a file in ``scratch``.
 
-    Raises StorageError if the points cannot be read, or the file cannot be written.
+    ``chosen`` has a flag for each point, if only some are copied. Raises StorageError if the points cannot be read, or
+    the file cannot be written.
     """
     _, _, count, dim = points.shape
+    blocks = blocks_of(points, dtype)
+    if chosen is not None:
+        count = int(np.count_nonzero(chosen))
+        blocks = _chosen_blocks(blocks, chosen)
     point_bytes = dim * np.dtype(dtype).itemsize
     if count * point_bytes <= room_bytes:
         array = allocate((count, dim), dtype)
-        for some, block in blocks_of(points, dtype):
+        for some, block in blocks:
             array[some.slice] = block
         return HostSource(array, Layout("nd"), name)
     file = ScratchFile(scratch)
     file.require_space(count * point_bytes)
-    for some, block in blocks_of(points, dtype):
+    for some, block in blocks:
         file.write(np.ascontiguousarray(block), some.start * point_bytes)
-    copy = ScratchSource(file, points.shape, np.dtype(dtype), name)
+    copy = ScratchSource(file, (1, 1, count, dim), np.dtype(dtype), name)
     copy.content_key = file  # by which a plan sees that q is k
     return copy
+
+
+def _chosen_blocks(
+    blocks: Iterator[tuple[Range, np.ndarray]], chosen: np.ndarray
+) -> Iterator[tuple[Range, np.ndarray]]:
+    start = 0
+    for some, block in blocks:
+        kept = block[chosen[some.slice]]
+        if len(kept):
+            yield Range(start, start + len(kept)), kept
+        start += len(kept)
 
 
 def are_equal(x: TokenSource, y: TokenSource, dtype: str) -> bool:

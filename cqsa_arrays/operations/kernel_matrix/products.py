@@ -7,6 +7,7 @@ import math
 import threading
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -27,6 +28,7 @@ from ...system.errors import BudgetError, CopyThreadError, DeviceError, DeviceMe
 from ...system.gpu_capture import is_capturing, refuse_in_capture
 from ...system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from ...system.wording import Choice
+from .accuracy import Accuracy, relevance_for
 from .multiplier import Multiplier
 from .points import are_equal, copy_of
 from .vectors import Vectors
@@ -34,6 +36,8 @@ from .vectors import Vectors
 logger = logging.getLogger("cqsa_arrays")
 # The share of the host's budget for the copy of each set of points. A larger set is copied to a file.
 POINTS_SHARE = 1 / 16
+# If more than this share of the rows is in doubt, one more product to check them is faster than computing them again.
+MAX_UNCHECKED_SHARE = 1 / 64
 MIB = 1 << 20
 
 
@@ -54,6 +58,7 @@ class Products:
         request = checked.request
         budget = resolve_budget(request.memory, request.options, None, checked.gpus)
         self._budget_bytes = budget.host_bytes or budget.memory_bytes
+        self._scratch = budget.scratch
         self._may_leave_gpu = may_leave_gpu(request, checked)
 
         dtype = compute_dtype(checked.rows.dtype)
@@ -75,6 +80,7 @@ class Products:
         # Only a formula can make entries infinite. They show in any product, so one of each variant is inspected.
         self._may_have_infinite_entries = checked.attention.score.formula is not None
         self._inspected: set[_Variant] = set()
+        self._accuracies: dict[_Variant, Accuracy] = {}
         self._lock = threading.Lock()
         self._multiplier(_Variant(False, self.dtype))
 
@@ -91,12 +97,12 @@ class Products:
                     self._prepare_capture(multiplier, vectors, axis)
                 v = vectors.columns(axis)
             try:
-                product = self._product(multiplier, v)
+                product = self._accurate_product(variant, multiplier, v)
             except (BudgetError, DeviceError, CopyThreadError) as error:
                 if not (self._checked.gpus and self._checked.cpu_may_take_over):
                     raise
                 self._move_to_cpu(error)
-                product = self._product(self._multiplier(variant), v)
+                product = self._accurate_product(variant, self._multiplier(variant), v)
             if self._may_have_infinite_entries and variant not in self._inspected:
                 self._inspect(variant, v, product)
             return product
@@ -116,14 +122,55 @@ class Products:
             columns = vectors.array.size // vectors.array.shape[axis]
             multiplier.prepare_capture(columns, vectors.dtype, gpu, 1 / self._max_multipliers)
 
+    def _accurate_product(self, variant: _Variant, multiplier: Multiplier, v: Any) -> Any:
+        """Return the product, and compute those rows again whose skipped entries may matter for this ``v``."""
+        product = self._product(multiplier, v)
+        if not (multiplier.skips and product.size):
+            return product
+        if variant not in self._accuracies:
+            self._accuracies[variant] = Accuracy(self._checked, variant.dtype)
+        accuracy = self._accuracies[variant]
+        if is_cupy(product):
+            with scope_of(product):
+                if is_capturing() or accuracy.doubtful_rows(v, product) is None:  # a capture has no values to check
+                    return product
+        v = to_host(v)
+        host_product = to_host(product)
+        rows = accuracy.doubtful_rows(v, host_product)
+        if rows is not None and rows.mean() > MAX_UNCHECKED_SHARE:
+            rows = accuracy.confirmed_rows(v, host_product, partial(self._product, multiplier))
+        if rows is None:
+            return product
+        host_product[rows] = self._product_of_rows(variant, rows, v)
+        return host_product
+
+    def _product_of_rows(self, variant: _Variant, rows: np.ndarray, v: np.ndarray) -> np.ndarray:
+        """Return the flagged ``rows`` of the product, without skipping any entry that matters for this ``v``."""
+        checked = self._pass_of(variant)
+        held_bytes = checked.request.state.earlier_bytes + self._multipliers[variant].held_bytes
+        room_bytes = int((self._budget_bytes - held_bytes) * POINTS_SHARE)
+        q = copy_of(checked.inputs.q, variant.dtype.name, "x", room_bytes, self._scratch, rows)
+        k = checked.inputs.k
+        keys = v.any(axis=1)
+        if not keys.all():
+            k = copy_of(k, variant.dtype.name, "y", room_bytes, self._scratch, keys)
+            v = v[keys]
+        request = checked.request.with_state(earlier_bytes=held_bytes + 2 * room_bytes)
+        checked = replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q)
+        self._leave_gpus()
+        return Multiplier(checked, relevance_for(v), products=1).multiply(v)
+
+    def _leave_gpus(self) -> None:
+        if self._checked.gpus:  # the executor may take the whole budget
+            for multiplier in self._multipliers.values():
+                multiplier.leave_gpus()
+
     def _product(self, multiplier: Multiplier, v: Any) -> Any:
         product = self._product_on_gpu(multiplier, v) if is_cupy(v) else None
         if product is not None:
             return product
         v = to_host(v)
-        if self._checked.gpus:  # the executor may take the whole budget
-            for each in self._multipliers.values():
-                each.leave_gpus()
+        self._leave_gpus()
         return multiplier.multiply(v)
 
     def _inspect(self, variant: _Variant, v: Any, product: Any) -> None:

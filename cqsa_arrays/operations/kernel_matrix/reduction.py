@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -12,7 +12,7 @@ from ...planner.kernel import Slots
 from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.state_layout import State
-from ...skipping.verdict import NORMALIZER
+from ...skipping.verdict import NORMALIZER, Relevance
 from ...system.lazy_loading import LazyModule
 from ..attention.reduction import SoftmaxAttention
 
@@ -26,8 +26,10 @@ else:
 class KernelProduct(SoftmaxAttention):
     """The sum of the values, weighted by ``exp(score)``: ``acc * exp(m)``."""
 
+    # By default, one search serves all values. ``accuracy`` finds the rows for which that is not enough.
+    relevance: Relevance = field(default=NORMALIZER, repr=False)  # type: ignore[misc]
+
     kind = "kernel_matrix"
-    relevance = NORMALIZER  # one search serves all values
     accumulates_in_output = needs_pairs = calibrates = takes_patches = False
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:

@@ -1,0 +1,90 @@
+"""Finds the rows of a product that its skipped entries may have changed.
+
+The search for near points does not know ``v``. In each row, the skipped terms add up to less than the rounding error of
+the row's largest entry times the mean of ``abs(v)``. That matters only if all terms that were kept are much smaller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from ...calls.request import Pass
+from ...scoring.expressions.formula import SQUARE, evaluate
+from ...scoring.scores.score import Distance
+from ...skipping.decay import DistanceRounding, decay_of
+from ...skipping.verdict import ROUNDING_BITS, WEIGHTS, Relevance
+
+# A row is in doubt if its terms add up to less than this share of its largest entry times the largest element of v.
+# The search leaves room for all keys to lie just out of reach, and real points use about this little of that room.
+SMALL_SHARE = 2.0**-16
+# Formulas are bounded up to this squared distance. Far beyond it they may overflow, and then have no bound.
+MAX_SQUARE = 2.0**64
+
+
+class Accuracy:
+    """What is known of the entries of the matrix of a ``checked`` pass, in one direction and one ``dtype``."""
+
+    @np.errstate(all="ignore")
+    def __init__(self, checked: Pass, dtype: np.dtype) -> None:
+        score = checked.attention.score
+        assert isinstance(score, Distance)
+        rounding = DistanceRounding.of(checked.inputs.k.shape[3], dtype.name)
+        ceiling = float(np.exp(decay_of(score, 0, MAX_SQUARE, rounding).ceiling))
+        self._ceiling = ceiling  # bounds all entries
+        self._row_ceilings: np.ndarray | None = None  # closer bounds (N, 1), which cost a product
+        self._diagonal = 0.0
+        if checked.inputs.q is checked.inputs.k:
+            own_score, _ = evaluate(score.node, {SQUARE: 0.0, "head": score.first_head}, {})
+            self._diagonal = np.exp(own_score, dtype=np.float64).item()
+
+    @np.errstate(all="ignore")
+    def doubtful_rows(self, v: Any, product: Any) -> Any | None:
+        """Flag the rows of a ``product`` (N, C) that may lack terms; None if none do. Both may be on a GPU."""
+        small = _largest_magnitudes(v) * SMALL_SHARE
+        if not _are_below(v, small).any():  # the largest entry of each row has a large enough element
+            return None
+        has_row_ceilings = self._row_ceilings is not None and isinstance(product, np.ndarray)
+        limits = small * (self._row_ceilings if has_row_ceilings else self._ceiling)
+        is_doubtful = _are_below(product, limits)
+        if self._diagonal > 0:  # terms may cancel, as they do in solvers, but the diagonal shows how large one is
+            is_doubtful &= _are_below(v, limits / self._diagonal)
+        return is_doubtful.any(axis=1) if is_doubtful.any() else None
+
+    @np.errstate(all="ignore")
+    def confirmed_rows(
+        self, v: np.ndarray, product: np.ndarray, multiply: Callable[[np.ndarray], np.ndarray]
+    ) -> np.ndarray | None:
+        """Like ``doubtful_rows``, but clear rows that are small only because they are remote, or their terms cancel."""
+        if self._row_ceilings is None:
+            self._row_ceilings = np.minimum(multiply(np.ones((len(v), 1), v.dtype)), self._ceiling)
+        rows = self.doubtful_rows(v, product)
+        if rows is None or not (v < 0).any():
+            return rows
+        return self.doubtful_rows(v, multiply(np.abs(v)))
+
+
+def _largest_magnitudes(v: Any) -> Any:
+    """Return the largest finite magnitude in each column."""
+    largest = np.maximum(v.max(axis=0), -v.min(axis=0))
+    if np.isfinite(largest).all():
+        return largest
+    return np.where(np.isfinite(v), abs(v), 0).max(axis=0)
+
+
+def _are_below(numbers: Any, limits: Any) -> Any:
+    """Compare magnitudes, without a temporary array of floats."""
+    return (numbers < limits) & (numbers > -limits)
+
+
+@np.errstate(all="ignore")
+def relevance_for(v: np.ndarray) -> Relevance:
+    """Return which entries matter to every row of a product with the columns ``v``."""
+    spreads = np.log2(_largest_magnitudes(v)) - np.log2(np.fmin.reduce(np.abs(v), axis=0))
+    spread_bits = np.ceil(np.nanmax(spreads, initial=0))
+    assert WEIGHTS.bits is not None
+    pairs = zip(WEIGHTS.bits, ROUNDING_BITS, strict=True)
+    single, double = (int(min(most, rounding + spread_bits)) for most, rounding in pairs)
+    return Relevance((single, double))
