@@ -99,15 +99,13 @@ def _check_local(path: str, argument: str) -> None:
         raise ArgumentError(argument, f"the URL {path!r}", "a local path", remedy)
 
 
-def matched_arguments(
-    given: dict[str, Any], layout: str | None, options: Options, *, reorders_unindexed: bool
-) -> dict[str, Any]:
+def matched_arguments(given: dict[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name, with their files found and their dimensions and labels matched."""
     if all(array is None or is_plain(array) for array in given.values()):
         return given
     layouts = dict.fromkeys(given.keys() - PAIR_INPUTS, layout)
     arrays = {name: named_array(array, name, layouts.get(name), options) for name, array in given.items()}
-    return match_arrays(arrays, layout, reorders_unindexed=reorders_unindexed)
+    return match_arrays(arrays, layout)
 
 
 def check_layout(layout: object) -> None:

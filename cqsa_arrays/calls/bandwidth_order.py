@@ -1,19 +1,16 @@
-"""Warn of bandwidths without names, if the points have their columns in two orders."""
+"""Refuse bandwidths without names, if the points have their columns in two orders."""
 
 from __future__ import annotations
-
-import logging
 
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
 from ..storage import TokenSource, unconverted
 from ..storage.metadata.dimensions import indexes_of
+from ..system.errors import ArgumentError
 
-logger = logging.getLogger("cqsa_arrays")
 
-
-def warn_of_bandwidth_order(score: object, keys: TokenSource, query_name: str = "q", key_name: str = "k") -> None:
-    """Warn if the columns of ``keys`` are reordered by name, and the bandwidths follow those of the queries.
+def check_bandwidth_order(score: object, keys: TokenSource, query_name: str = "q", key_name: str = "k") -> None:
+    """Raise ArgumentError if the columns of ``keys`` are reordered by name, and the bandwidths could follow either.
 
     ``score`` must be the caller's: one that was matched to the inputs has lost its labels.
     """
@@ -21,12 +18,12 @@ def warn_of_bandwidth_order(score: object, keys: TokenSource, query_name: str = 
         return
     if "d" not in unconverted(keys).positions or _has_named_bandwidths(score):
         return
-    logger.warning(
-        "%s has its columns in another order than %s. They are matched by name, but the bandwidths have no names, and"
-        " follow the order of %s. Give both inputs their columns in the order of the bandwidths. For DataFrames, you"
-        " may instead pass the bandwidths as a Series with the names of the columns",
-        key_name, query_name, query_name,
-    )  # fmt: skip
+    sentence = f"the bandwidths have no names, and {key_name} has its columns in another order than {query_name}"
+    remedy = (
+        "Pass the bandwidths as a Series or DataArray with the labels of the columns, or give both inputs their columns"
+        " in the order of the bandwidths."
+    )
+    raise ArgumentError("score", "bandwidths without names", "one for each name", remedy, sentence=sentence)
 
 
 def _has_named_bandwidths(score: Distance) -> bool:

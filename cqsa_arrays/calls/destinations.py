@@ -98,7 +98,7 @@ def _check_order(request: Request, outputs: list[Output]) -> None:
         if output.name in reordered:
             row_input, _ = request.reduction.labelled_like(output.name)
             expected = f"the same order, which {output.name} will have on disk"
-            remedy = "Reorder it first, with reindex."
+            remedy = "Reorder it first, with reindex(), after set_xindex() if its coordinate has no index."
             found = "labels in another order than the other inputs"
             sentence = (
                 f"its labels are in another order than those of the other inputs, but {output.name} needs one order on"

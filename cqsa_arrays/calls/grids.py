@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -22,14 +21,14 @@ from ..storage.grids.source import geometry_of, patches_in
 from ..storage.inputs import MASKS, PAIRS
 from ..storage.layout import MAX_FILE_RANK, MAX_GRID_RANK
 from ..storage.metadata.dimensions import is_generated
-from ..storage.metadata.labels import check_positions
-from ..storage.metadata.pairing import Axis, axes_of, warn_of_other_axes
+from ..storage.metadata.labels import WINDOW, check_positions, comparing, first_difference
+from ..storage.metadata.pairing import Axis, axes_of, check_axes
 from ..storage.stored_array import GridAxes
 from ..storage.writing.creation import extension_of
 from ..system.errors import ArgumentError
 from .request import Request
 
-logger = logging.getLogger("cqsa_arrays")
+_LIKE_KEYS = "Transpose or reverse the array like that of k first. To compare them as they are, pass its .values."
 
 
 def has_patches(inputs: Inputs) -> bool:
@@ -169,7 +168,7 @@ def check_windows(mask: Mask, inputs: Inputs) -> None:
 def check_grid_labels(arrays: Mapping[str, Any], mask: Mask) -> None:
     """Raise ArgumentError if the names or labels of patches contradict those of the keys, with which they are paired.
 
-    The queries may be other cells, such as those of a later time, so they get only a warning.
+    The queries may be other cells, such as those of a later time, so their labels must agree only under a window.
     """
     keys = arrays["k"]
     if not isinstance(keys, Patches):
@@ -180,34 +179,50 @@ def check_grid_labels(arrays: Mapping[str, Any], mask: Mask) -> None:
         if name != "q":
             _check_axes(_grid_axes(array), _grid_axes(keys), "mask" if name in MASKS else name, of_channels=False)
         elif windows_in(mask):
-            warn_of_other_axes(_grid_axes(array), _grid_axes(keys), name, "k")
-        elif not array.geometry.is_single_cell:
-            _warn_of_turned_patches(_grid_axes(array), _grid_axes(keys))
+            check_axes(_grid_axes(array), _grid_axes(keys), name, "k", _LIKE_KEYS)
+            _check_orientation(_grid_axes(array), _grid_axes(keys))
+        else:
+            _check_orientation(_axes_within_patches(array), _axes_within_patches(keys))
 
 
-def _warn_of_turned_patches(axes: list[Axis], key_axes: list[Axis]) -> None:
-    """Warn if the patches of q are those of k transposed or mirrored, whichever cells they have."""
+def _axes_within_patches(patches: Patches) -> list[Axis]:
+    """Return the axes along which a patch has several cells. The others do not affect the order of its elements."""
+    return [axis for axis, size in zip(_grid_axes(patches), patches.geometry.sizes, strict=False) if size > 1]
+
+
+def _check_orientation(axes: list[Axis], key_axes: list[Axis]) -> None:
+    """Raise ArgumentError if the grid of q is that of k transposed or mirrored, whichever cells they have."""
+    if len(axes) != len(key_axes):
+        return
     names = [Axis(axis.name) for axis in axes]  # without their labels
     key_names = [Axis(axis.name) for axis in key_axes]
-    if warn_of_other_axes(names, key_names, "q", "k"):
-        return
-    for axis, key_axis in zip(axes, key_axes, strict=False):
-        if _direction(axis) * _direction(key_axis) < 0:
-            text = "the labels of %r run in opposite directions in q and k, so their patches are mirrored. Reverse one"
-            logger.warning(text, axis.name)
+    check_axes(names, key_names, "q", "k", _LIKE_KEYS)
+    for axis, key_axis in zip(axes, key_axes, strict=True):
+        with comparing("q", "k"):
+            is_mirrored = _are_opposed(axis.labels, key_axis.labels)
+        if is_mirrored:
+            sentence = f"the labels of {axis.name!r} run in opposite directions in q and k, so their grids are mirrored"
+            raise ArgumentError("q", "a mirrored grid", "the directions of k", _LIKE_KEYS, sentence=sentence)
 
 
-def _direction(axis: Axis) -> int:
-    """Return 1 if the numbers or times of an axis begin by rising, -1 if they fall, and else 0."""
-    if axis.labels is None:
+def _are_opposed(labels: Any, key_labels: Any) -> bool:
+    if labels is None or key_labels is None:
+        return False
+    if len(labels) == len(key_labels) and first_difference(labels, key_labels) is None:
+        return False
+    return _direction(labels) * _direction(key_labels) < 0
+
+
+def _direction(labels: Any) -> int:
+    """Return 1 if numbers or times rise, -1 if they fall, and else 0. They may jump back once, as longitudes do."""
+    values = np.asarray(labels[:WINDOW])
+    if values.dtype.kind not in "iufmM":
         return 0
-    labels = np.asarray(axis.labels[:2])
-    if len(labels) < 2 or labels.dtype.kind not in "iufmM":
+    rises = np.count_nonzero(values[1:] > values[:-1])
+    falls = np.count_nonzero(values[1:] < values[:-1])
+    if min(rises, falls) > 1 or rises == falls:
         return 0
-    first, second = labels
-    if first < second:
-        return 1
-    return -1 if first > second else 0
+    return 1 if rises > falls else -1
 
 
 def check_channel_labels(matched: Mapping[str, Any], inputs: Inputs) -> None:
@@ -259,6 +274,7 @@ def _grid_axes(patches: Patches) -> list[Axis]:
 def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_channels: bool) -> None:
     part, unit = ("channels", "channel") if of_channels else ("grid", "cell")
     remedy = f"Patches are paired {unit} by {unit}. Transpose or reindex the array like that of k first."
+    remedy += " To pair them by position, pass its .values."
     names = tuple(axis.name for axis in axes)
     key_names = tuple(axis.name for axis in key_axes)
     for axis, key_axis in zip(axes, key_axes, strict=False):
@@ -271,7 +287,8 @@ def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_cha
         if len(axis.labels) != len(key_axis.labels):  # such as channels of 4 x 3 beside channels of 12
             continue
         try:
-            check_positions(axis.labels, key_axis.labels, argument, "k", of_features=of_channels)
+            with comparing(argument, "k"):
+                check_positions(axis.labels, key_axis.labels, argument, "k", of_features=of_channels)
         except ArgumentError as error:
             raise error.with_remedy(remedy) from None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .bandwidth_order import warn_of_bandwidth_order
+from .bandwidth_order import check_bandwidth_order
 from .doubtful_arrays import warn_of_doubtful_arrays
 from .large_integers import points_among, warn_of_rounded_points
 from .masks import refuse_missing_batch
@@ -25,6 +25,6 @@ def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
     refuse_missing_batch(request, checked.inputs)
     refuse_query_columns(call, checked)
     if call.score is not None:
-        warn_of_bandwidth_order(call.score, passes[0].inputs.k)
+        check_bandwidth_order(call.score, passes[0].inputs.k)
     if request.score is not None and not request.dry_run:  # a plan reads no values
         warn_of_rounded_points(checked.attention.score, points_among(checked.inputs.named))

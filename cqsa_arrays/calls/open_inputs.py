@@ -31,7 +31,7 @@ from ..storage import (
     as_source,
     match_parameters,
 )
-from ..storage.metadata.matching import NeedsGivenOrder, match_rows
+from ..storage.metadata.matching import match_rows, match_transposed_mask
 from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
@@ -132,8 +132,7 @@ def _matched_rows(request: Request) -> dict[str, Any]:
     row_axes = _matched_row_axes(reduction)
     matched_axes = {spec.name: row_axes for spec in specs if spec.along == ROWS}
     features = {spec.name: spec.features for spec in specs}
-    reorders = request.state.reorders_unindexed
-    return arrays | match_rows(arrays, layouts, matched_axes, features, reorders_unindexed=reorders)
+    return arrays | match_rows(arrays, layouts, matched_axes, features)
 
 
 def _matched_row_axes(reduction: Reduction) -> str:
@@ -202,11 +201,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given
     if request.needs_matching:
-        try:
-            matched = _matched(request, given)
-        except NeedsGivenOrder:
-            request = request.with_state(reorders_unindexed=False)
-            matched = _matched(request, given)
+        matched = arguments.matched_arguments(given, request.layout, request.options)
     request = with_matched_parameters(request)
     if matched is not given:  # only then can labels have put an input into another order
         positions = _result_positions(request, matched)
@@ -246,11 +241,6 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     return request, inputs, Attention(mask, score, distance_bias)
 
 
-def _matched(request: Request, given: dict[str, Any]) -> dict[str, Any]:
-    reorders = request.state.reorders_unindexed
-    return arguments.matched_arguments(given, request.layout, request.options, reorders_unindexed=reorders)
-
-
 def with_matched_parameters(request: Request) -> Request:
     """Make a mask, score or bias that has a recipe again, with its parameters matched to the labels of q and k."""
     if request.mask is None and request.score is None and request.distance_bias is None:
@@ -259,10 +249,9 @@ def with_matched_parameters(request: Request) -> Request:
         return request
     q = arguments.named_array(request.q, "q", request.layout, request.options)
     k = arguments.named_array(request.k, "k", request.layout, request.options)
-    reorders = request.state.reorders_unindexed
-    mask = match_parameters(request.mask, q, k, request.layout, reorders_unindexed=reorders)
-    score = match_parameters(request.score, q, k, request.layout, reorders_unindexed=reorders)
-    distance_bias = match_parameters(request.distance_bias, q, k, request.layout, reorders_unindexed=reorders)
+    mask = match_parameters(request.mask, q, k, request.layout)
+    score = match_parameters(request.score, q, k, request.layout)
+    distance_bias = match_parameters(request.distance_bias, q, k, request.layout)
     return replace(request, mask=mask, score=score, distance_bias=distance_bias)
 
 
@@ -289,9 +278,12 @@ def _open_pairs(
     def open_mask_array(name: str, part: GivenArray) -> TokenSource:
         refuse_column_from_patches(part.array, "mask")
         array = column_as_begun(part.array, name, request)
-        if part.is_transposed:  # do not match it by labels, which belong to the other axis
-            return open_array(arguments.named_array(array, "mask", None, options), "mask", transposed=True)
-        matched = _matched(request, given | {"mask": array})
+        if part.is_transposed:
+            array = arguments.named_array(array, "mask", None, options)
+            q, k = (arguments.named_array(given[side], side, request.layout, options) for side in "qk")
+            reordered = match_transposed_mask(array, q, k, request.layout)
+            return open_array(array, "mask", transposed=True) if reordered is None else open_array(reordered, "mask")
+        matched = arguments.matched_arguments(given | {"mask": array}, request.layout, options)
         return open_array(matched["mask"], "mask")
 
     mask = masks.checked_mask(request.mask)

@@ -1,4 +1,4 @@
-"""Warn if an array that stands for a result has other labels than the inputs give it: it is used by position."""
+"""Refuse an array that stands for a result, if its labels contradict those that the inputs give the result."""
 
 from __future__ import annotations
 
@@ -7,19 +7,23 @@ from typing import Any
 
 from ..planner.protocols import Reshaping
 from ..storage import DiskArray, MatchedArray, Output
-from ..storage.metadata.pairing import Axis, axes_of, warn_of_other_axes
+from ..storage.metadata.pairing import Axis, axes_of, check_axes
 from .arguments import named_array
 from .grids import AxisOrigin, axis_origins
 from .request import Pass
 
 
-def warn_of_result_labels(passes: Sequence[Pass], arrays: Mapping[str, Any], argument: str) -> None:
-    """Warn of the first of the ``arrays``, by the name of its output, whose dimensions or labels differ."""
+def check_result_labels(passes: Sequence[Pass], arrays: Mapping[str, Any], argument: str) -> None:
+    """Raise ArgumentError if the dimensions or labels of ``arrays``, by the names of outputs, contradict the inputs."""
+    remedy = "Give both the same order, with transpose() or reindex(). To pair by position, pass the inputs' .values."
     producers = {output.name: (checked, output) for checked in passes for output in checked.outputs}
     for name in filter(producers.__contains__, arrays):
         axes = axes_of(arrays[name])
-        if axes and warn_of_other_axes(axes, _result_axes(*producers[name]), argument, "the input"):
-            return
+        if axes:
+            check_axes(axes, _result_axes(*producers[name]), argument, "the input", remedy)
+
+
+warn_of_result_labels = check_result_labels
 
 
 def _result_axes(checked: Pass, output: Output) -> list[Axis]:

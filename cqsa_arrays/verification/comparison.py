@@ -64,8 +64,7 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
 
     Notes
     -----
-    Elements are paired by position. A warning is logged if the two arrays have different labels, or have their named
-    dimensions in different orders.
+    Elements are paired by position. Arrays that have their labels or named dimensions in different orders are refused.
 
     Tuples are compared array by array, and statistics by their output and log-sum-exp. In the results of `top_k`, keys
     with nearly equal scores may change places.

@@ -19,7 +19,7 @@ from ..calls.options import Options, option_advice, torch_advice
 from ..calls.passes import planned_passes
 from ..calls.prepare import Job, checked_request, needs_given_order, prepared, wait_for_inputs
 from ..calls.request import Request
-from ..calls.result_labels import warn_of_result_labels
+from ..calls.result_labels import check_result_labels
 from ..calls.run import run_call
 from ..engine import Inputs
 from ..planner.kernel import NUMBA
@@ -67,7 +67,7 @@ def verify_result(
     if passes[0].cpu_may_take_over and _is_wider_than_planned(arrays, passes[-1]):
         passes = planned_passes(replace(unlimited, dtype="float32"), None, compares_devices=True)
     labelled = dict(zip(arrays, result if isinstance(result, tuple) else (result,), strict=False))
-    warn_of_result_labels(passes, labelled, "the result")
+    check_result_labels(passes, labelled, "the result")
     with ExitStack() as stack:
         job = stack.enter_context(prepared(passes[-1].request))
         if passes[0].cpu_may_take_over:  # perhaps because the planned GPU cannot be opened

@@ -11,7 +11,7 @@ import numpy as np
 
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import check_open
-from ..storage.metadata.pairing import axes_of, warn_of_other_axes
+from ..storage.metadata.pairing import axes_of, check_axes
 from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_base_fields
 from ..system.units import counted
@@ -70,17 +70,18 @@ def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | Non
     """Compare two arrays, or two results of several arrays, by position. Raises ArgumentError."""
     if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):
         return compare_tuples(out, reference, tolerance)
-    report = compare_arrays(comparable(out, "out"), comparable(reference, "reference"), tolerance)
+    got = comparable(out, "out")
+    expected = comparable(reference, "reference")
+    refuse_other_order([(out, reference)])
+    report = compare_arrays(got, expected, tolerance)
     refuse_same_array([(out, reference)])
-    warn_of_labels([(out, reference)])
     return report
 
 
-def warn_of_labels(pairs: Iterable[tuple[Any, Any]]) -> None:
-    """Warn of the first of the ``pairs`` of a result and its reference whose dimensions or labels differ."""
+def refuse_other_order(pairs: Iterable[tuple[Any, Any]]) -> None:
+    """Raise ArgumentError if the dimensions or labels of a result contradict those of its reference."""
     for out, reference in pairs:
-        if warn_of_other_axes(axes_of(out), axes_of(reference), "out", "reference"):
-            return
+        check_axes(axes_of(out), axes_of(reference), "out", "reference")
 
 
 def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None) -> TupleReport:
@@ -92,6 +93,9 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
         sentence = f"it has {counted(len(got), 'array')}, but the reference has {len(expected)}"
         remedy = "Compare results of the same function."
         raise ArgumentError("out", f"{len(got)} arrays", wanted, remedy, sentence=sentence)
+    are_sequences = isinstance(out, (tuple, list)) and isinstance(reference, (tuple, list))
+    if are_sequences:
+        refuse_other_order(zip(out, reference, strict=True))
     reports: list[ErrorReport] = []
     for array, expected_array in zip(got, expected, strict=True):
         if not is_integer(array):
@@ -102,10 +106,9 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
             reports.append(replace(report, undetermined=indices.undetermined_rows))
         else:
             reports.append(compare_arrays(array, expected_array, None))
-    if isinstance(out, (tuple, list)) and isinstance(reference, (tuple, list)):
+    if are_sequences:
         if all(report.passed for report in reports):  # a failure of one array holds, even if another is shared
             refuse_same_array(zip(out, reference, strict=True))
-        warn_of_labels(zip(out, reference, strict=True))
     else:
         refuse_same_array([(out, reference)])
     return _joined(reports)

@@ -36,7 +36,7 @@ from .same_arrays import refuse_same_array
 from .samples import check_sample
 from .sources import read_exactly
 from .tolerance import Tolerance
-from .tuples import compare_results, has_several_arrays, warn_of_labels
+from .tuples import compare_results, has_several_arrays, refuse_other_order
 from .unfinished_replacement import note_unfinished_replacement
 from .verifiers import verifier_for
 
@@ -136,7 +136,7 @@ def _compare_outputs(
         pairs = _output_pairs(result, reference, tolerance, stack)
         arrays = [(result.array(pair.name), reference.array(pair.name)) for pair in pairs]
         refuse_same_array(arrays)
-        warn_of_labels(arrays)
+        refuse_other_order(arrays)
         max_tokens = _max_tokens(reference, pairs[0].other)
         compared = [(pair, pair.differences(max_tokens=max_tokens)) for pair in pairs]
         errors = tuple(differences.errors for _, differences in compared)

@@ -382,8 +382,10 @@ def test_grids_are_compared_by_their_labels(caplog):
         cqsa.attention(pixels, pixels, pixels, mask=cqsa.patches(square.T > 0, 1))
     field[:, ::-1].to_netcdf("reversed.nc")
     with netCDF4.Dataset("reversed.nc", "a") as file:
-        denoise(field, out=file["t"])
-    assert "out has the labels [20.0" in caplog.text
+        with pytest.raises(cqsa.ArgumentError, match=r"out: its labels \[20.0.*same order"):
+            denoise(field, out=file["t"])
+        denoise(field[:, ::-1], out=file["t"])
+        np.testing.assert_allclose(file["t"][:], denoise(field)[:, ::-1], atol=1e-6)
 
 
 @pytest.mark.parametrize("in_files", [False, True])
@@ -401,33 +403,38 @@ def test_channels_are_compared_by_their_labels(in_files, caplog):
         cqsa.top_k(maps(field[:, ::-1], "reversed.nc"), keys, 1)
     with pytest.raises(cqsa.ArgumentError, match=r"q: the axes of its channels are \('lon', 'lat'\).*Transpose"):
         cqsa.top_k(maps(field.transpose("time", "lon", "lat"), "transposed.nc"), keys, 1)
+    caplog.set_level("INFO", "cqsa_arrays")
     cqsa.top_k(maps(field.assign_coords(lat=field.lat - 100), "south.nc"), keys, 1)
     assert "q has the labels [-50.0" in caplog.text
 
 
-def test_queries_with_other_labels_get_a_warning_only_under_a_window(caplog):
+def test_the_labels_of_queries_count_only_under_a_window(caplog):
     field = labelled_field()
     keys = cqsa.patches(field, 3)
-    queries = cqsa.patches(field.assign_coords(lat=field.lat - 100), 3)
-    cqsa.log_sum_exp(queries, keys)
+    window = cqsa.grid_window(keys.grid, 1)
+    cqsa.log_sum_exp(cqsa.patches(field.assign_coords(lat=field.lat - 100), 3), keys, mask=window)
+    rolled = cqsa.patches(field.roll(lon=2, roll_coords=True), 3)
+    cqsa.log_sum_exp(rolled, keys)
     assert not caplog.messages
-    cqsa.log_sum_exp(queries, keys, mask=cqsa.grid_window(keys.grid, 1))
-    (warning,) = caplog.messages
-    assert "q has the labels [-50.0" in warning
+    with pytest.raises(cqsa.ArgumentError, match="q: its labels"):
+        cqsa.log_sum_exp(rolled, keys, mask=window)
 
 
-def test_mirrored_or_transposed_patches_get_a_warning(caplog):
+def test_mirrored_or_transposed_patches_are_refused(caplog):
     field = labelled_field()
     field.to_netcdf("field.nc")
     keys = cqsa.patches("field.nc:/t", 3)
     cqsa.top_k(cqsa.patches(field[2:, 1:], 3), keys, 1)
     cqsa.top_k(cqsa.patches(field[:, ::-1], 1), cqsa.patches(field, 1), 1)
+    cqsa.top_k(cqsa.patches(field[::-1], (1, 3, 3)), cqsa.patches(field, (1, 3, 3)), 1)
     assert not caplog.messages
-    cqsa.top_k(cqsa.patches(field[:, :0:-1], 3), keys, 1)
-    cqsa.top_k(cqsa.patches(field.transpose("time", "lon", "lat"), 3), keys, 1)
-    mirrored, transposed = caplog.messages
-    assert "'lat' run in opposite directions" in mirrored
-    assert "q has the dimensions ('time', 'lon', 'lat')" in transposed
+    mirrored = field[:, :0:-1]
+    with pytest.raises(cqsa.ArgumentError, match=r"'lat' run in opposite directions.*\.values"):
+        cqsa.top_k(cqsa.patches(mirrored, 3), keys, 1)
+    with pytest.raises(cqsa.ArgumentError, match=r"q: it has the dimensions \('time', 'lon', 'lat'\)"):
+        cqsa.top_k(cqsa.patches(field.transpose("time", "lon", "lat"), 3), keys, 1)
+    expected = cqsa.log_sum_exp(cqsa.patches(mirrored.values, 3), cqsa.patches(field.values, 3))
+    np.testing.assert_array_equal(cqsa.log_sum_exp(cqsa.patches(mirrored.values, 3), keys), expected)
 
 
 def test_channel_axes_of_length_one_do_not_change_the_pairing(caplog):

@@ -12,6 +12,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import prepare
+from cqsa_arrays.operations.kernel_matrix.accuracy import Accuracy
 from cqsa_arrays.skipping.first_pass import FirstPass
 
 
@@ -96,7 +97,8 @@ def test_products_neither_search_nor_plan_again(searches, monkeypatch):
     assert [verdict.method for verdict in searches] == ["sorted", "sorted"]
 
 
-def test_kernel_matrix_skips_less_of_a_row_than_the_rounding_of_its_largest_entry():
+def test_kernel_matrix_skips_less_of_a_row_than_the_rounding_of_its_largest_entry(monkeypatch):
+    monkeypatch.setattr(Accuracy, "doubtful_rows", lambda *arguments: None)  # to see what the search leaves out
     rng = np.random.default_rng(1)
     x = rng.random((3000, 2))
     y = np.concatenate([rng.random((2000, 2)), 0.5 + 1e-3 * rng.standard_normal((1000, 2))])
@@ -264,7 +266,7 @@ def labelled_points(kind, labels, points, tmp_path):
 
 @pytest.mark.parametrize("kind", ["pandas", "xarray", "file"])
 @pytest.mark.parametrize("are_equal_points", [False, True])
-def test_other_labels_are_paired_by_position_with_a_warning(kind, are_equal_points, tmp_path, caplog):
+def test_labels_that_contradict_the_positions_are_refused(kind, are_equal_points, tmp_path, caplog):
     pd = pytest.importorskip("pandas")
     rng = np.random.default_rng(8)
     x, y = rng.random((2, 6, 2))
@@ -285,11 +287,12 @@ def test_other_labels_are_paired_by_position_with_a_warning(kind, are_equal_poin
         (rows, expected.T, lambda labels: matrix.rmatvec(pd.Series(v, labels))),
     ]
     for labels, factor, multiply in products:
-        for given, warnings in (labels, 0), (labels[::-1], 1), (labels + 10, 1):
-            caplog.clear()
+        for given in labels, labels + 1, labels + 10:
             np.testing.assert_allclose(multiply(given), factor @ v)
-            assert caplog.text.count("paired by position") == warnings
-    caplog.clear()
+        with pytest.raises(cqsa.ArgumentError, match=r"v: its labels .* of the kernel matrix.*reindex"):
+            multiply(labels[::-1])
+    shuffled = pd.Series(v, columns).sort_values()
+    np.testing.assert_allclose(matrix @ shuffled.reindex(columns), expected @ v)
     matrix @ v
     cqsa.kernel_matrix(x, score=NARROW) @ pd.Series(v, rows)
     assert not caplog.text

@@ -3,7 +3,6 @@
 import copy
 import subprocess
 import sys
-import warnings
 
 import numpy as np
 import pytest
@@ -128,15 +127,39 @@ def test_batches_are_rows_and_stacks_are_matrices(batch, products):
 
 
 @pytest.mark.parametrize("gets_batches", [False, True])
-def test_matvec_takes_columns_and_warns_if_they_may_be_a_batch(gets_batches, monkeypatch):
+def test_matvec_takes_columns_unless_they_may_be_a_batch(gets_batches, monkeypatch):
     assert cqsa.KernelMatrix._gets_batches == HAS_BATCHES
     monkeypatch.setattr(cqsa.KernelMatrix, "_gets_batches", gets_batches)
     matrix, dense = both(X[:7])
     for columns in 1, 3, N:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            np.testing.assert_allclose(matrix.matvec(OTHER[:, :columns]), dense @ OTHER[:, :columns], strict=True)
-        assert [warning.filename for warning in caught] == [__file__] * (gets_batches and columns == N)
+        v = OTHER[:, :columns]
+        if gets_batches and columns == N:
+            with pytest.raises(cqsa.ArgumentError, match=r"K @ v for columns, or v @ K\.T for rows"):
+                matrix.matvec(v)
+        else:
+            np.testing.assert_allclose(matrix.matvec(v), dense @ v, strict=True)
+    np.testing.assert_allclose(matrix @ OTHER, dense @ OTHER)
+    np.testing.assert_allclose(OTHER @ matrix.T, OTHER @ dense.T)
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [lambda k: 2 * k, lambda k: SPARSE - k, lambda k: (k + SPARSE).T, lambda k: k @ k / 2, lambda k: k**2],
+)
+def test_expressions_keep_the_labels_of_the_points(expression):
+    pd = pytest.importorskip("pandas")
+    points = pd.DataFrame(X, [f"site {i}" for i in range(N)])
+    matrix = cqsa.kernel_matrix(points, score=cqsa.gaussian(1))
+    operator = expression(matrix)
+    v = pd.Series(np.arange(N) ** 2.0, points.index)
+    np.testing.assert_array_equal(operator @ v, operator @ v.values)
+    for multiply in operator.__matmul__, operator.matvec, operator.rmatvec, lambda v: operator.matmat(v.to_frame()):
+        with pytest.raises(cqsa.ArgumentError, match="v: its labels"):
+            multiply(v[::-1])
+    other = cqsa.kernel_matrix(points[::-1], score=cqsa.gaussian(1))
+    for combine in operator.__add__, operator.__matmul__:
+        with pytest.raises(cqsa.ArgumentError, match="points in one order"):
+            combine(other)
 
 
 @pytest.mark.skipif(not HAS_BATCHES, reason="SciPy has batches from version 1.18 on")

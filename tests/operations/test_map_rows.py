@@ -168,8 +168,11 @@ def test_columns_with_the_same_labels_are_matched(caplog):
     assert not cqsa.map_rows(np.subtract, *(xr.DataArray(one, dims=("time", "f")) for one in (a, moved))).any()
     assert not cqsa.map_rows(np.subtract, a, other).any()
     assert not caplog.text
-    cqsa.map_rows(np.subtract, a, moved.rename(columns={"z": "t"}))
-    assert "the label 'u' in another place" in caplog.text
+    lagged = cqsa.map_rows(np.subtract, a.iloc[:, 1:], a.iloc[:, :-1])
+    np.testing.assert_array_equal(lagged, np.diff(a))
+    assert not caplog.text
+    with pytest.raises(cqsa.ArgumentError, match=r"its labels \[v, u, w.*\.values"):
+        cqsa.map_rows(np.subtract, a, a.set_axis(list("vuwxyt"), axis=1))
     for name, one in {"a.nc": a, "b.nc": moved[::-1]}.items():
         xr.DataArray(one, dims=("time", "f"), name="x").to_netcdf(name, engine="h5netcdf")
     with pytest.raises(cqsa.ArgumentError, match="Files are not reordered"):

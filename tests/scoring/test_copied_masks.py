@@ -129,9 +129,9 @@ COMPARED = {
 
 @each_duplicate
 @pytest.mark.parametrize("keywords", COMPARED.values(), ids=COMPARED)
-def test_labels_that_are_only_compared_still_warn(keywords, duplicate, caplog):
-    cqsa.attention(X, X, X, **{name: duplicate(value) for name, value in keywords.items()})
-    assert caplog.text.count("They are paired by position") == 1
+def test_labels_that_are_only_compared_are_still_refused(keywords, duplicate):
+    with pytest.raises(cqsa.ArgumentError, match="do not match those of q"):
+        cqsa.attention(X, X, X, **{name: duplicate(value) for name, value in keywords.items()})
 
 
 @pytest.mark.parametrize("combine", [operator.and_, operator.or_])

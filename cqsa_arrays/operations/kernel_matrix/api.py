@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import re
-import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -13,7 +12,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from ...calls.arguments import named_array
-from ...calls.bandwidth_order import warn_of_bandwidth_order
+from ...calls.bandwidth_order import check_bandwidth_order
 from ...calls.doubtful_arrays import warn_of_doubtful_arrays
 from ...calls.grids import patches_refusal
 from ...calls.large_integers import warn_of_rounded_points
@@ -22,7 +21,7 @@ from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request
-from ...calls.unapplied_types import warn_of_lost_signs
+from ...calls.unapplied_types import check_stored_values, refuse_hidden_zeros
 from ...scoring.scores.score import Distance
 from ...storage.grids.patches import Patches
 from ...storage.integrity.changes import ChangeWatch
@@ -35,7 +34,7 @@ from ...system.untraced import untraced
 from ..attention.reduction import LogSumExp
 from ..entry import Array
 from .products import Products
-from .vectors import Vectors, axis_of_points, read_vectors
+from .vectors import Vectors, axis_of_points, check_vector_labels, read_vectors
 
 try:
     from .scipy_operator import Operator
@@ -106,18 +105,16 @@ class KernelMatrix(Operator):
         """Multiply one vector or several.
 
         ``v`` of shape (M,) or (M, C) gives ``K @ v``. Any other shape (..., M) is a batch with a vector in each row, as
-        in SciPy 1.18, and gives (..., N). A square ``v`` counts as columns. With SciPy 1.18 or later, it also causes a
-        warning, so write ``K @ v`` for columns or ``v @ K.T`` for rows.
+        in SciPy 1.18, and gives (..., N). A square ``v`` counts as columns. With SciPy 1.18 or later, it is refused,
+        so write ``K @ v`` for columns or ``v @ K.T`` for rows.
         """
         vectors = read_vectors(v, "v", self.dtype)
         shape = vectors.array.shape
         length = self.shape[1]
         if self._gets_batches and shape == (length, length) and length > 1:
-            message = (
-                f"matvec takes an array of shape {shape} for columns, whereas SciPy means a vector in each row: write"
-                " K @ v for columns, or v @ K.T for rows"
-            )
-            warnings.warn(message, stacklevel=3)
+            sentence = f"the shape {shape} may have a vector in each column, or in each row as in SciPy"
+            remedy = "Write K @ v for columns, or v @ K.T for rows."
+            raise ArgumentError("v", f"shape {shape}", "an array that is not square", remedy, sentence=sentence)
         if len(shape) == 2 and shape[0] == length:
             return self._multiply(vectors, 0)
         if shape[-1] != length:
@@ -174,7 +171,8 @@ class KernelMatrix(Operator):
     @warns_of_lost_threads
     def _multiply(self, vectors: Vectors, axis: int) -> Array:
         """Multiply each of the ``vectors``, which lie along ``axis``."""
-        vectors.check_labels(axis, self._columns)
+        check_vector_labels(vectors.given, vectors.name, axis, self._columns)
+        refuse_hidden_zeros(vectors.given, vectors.name)
         warn_of_doubtful_arrays({vectors.name: vectors.given})
         product = self._products.multiply(vectors, axis, transposed=self._is_transposed)
         _, *other_axes = vectors.array.swapaxes(0, axis).shape
@@ -223,8 +221,8 @@ def kernel_matrix(
     KernelMatrix
         A matrix of shape (N, M). ``K @ v`` takes ``v`` of shape (M,) or (M, C), and ``u @ K`` takes ``u`` of shape (N,)
         or (C, N). A product is an array of the same library as the vector, without labels. It is computed in float64 if
-        the matrix or the vector is float64. Elements are paired with points by position, with a warning if their
-        labels differ.
+        the matrix or the vector is float64. Elements are paired with points by position. Labels that contradict
+        this are refused.
 
     Raises
     ------
@@ -233,11 +231,11 @@ def kernel_matrix(
 
     Notes
     -----
-    In each row, the skipped entries add up to less than the rounding error of the largest entry. The choice does not
-    depend on ``v``, so the error of a product is small compared with the *largest* element of ``v``. This matters if
-    the elements of ``v`` span many orders of magnitude, as in Sinkhorn's algorithm, because a tiny entry may then
-    multiply a huge element. In that case, use `log_sum_exp` with ``bias=np.log(v)``, or pass ``Options(skip=False)``.
-    Even then, entries below 2^-960 times the largest entry in their row (2^-100 in float32) are treated as 0.
+    In each row, the skipped entries add up to less than the rounding error of the largest entry. If the elements of
+    ``v`` span many orders of magnitude, as in Sinkhorn's algorithm, such an entry may multiply a huge element. The rows
+    that this could change are then computed again, which is slower, and does not happen in a captured CUDA graph.
+    Entries below 2^-960 times the largest entry in their row (2^-100 in float32) may be treated as 0. For a wider
+    range, use `log_sum_exp` with ``bias=np.log(v)``.
 
     As with a sparse matrix, a NaN or an infinity in ``v`` may not affect the rows of distant points. An infinite entry
     of the matrix makes its row of the product NaN, with a warning. For a kernel such as 1/r, leave out the pairs at
@@ -268,10 +266,10 @@ def matrix_of(request: Request) -> KernelMatrix:
         watch.add(checked.inputs)
         products = Products(checked)
         _warn_of_missing_points(checked)
-        warn_of_lost_signs(checked, _NAMES)
+        check_stored_values(checked, _NAMES)
         warn_of_doubtful_arrays({"x": x, "y": y})
         warn_of_rounded_points(request.score, {own_name: checked.inputs[name] for name, own_name in _NAMES.items()})
-        warn_of_bandwidth_order(request.score, checked.inputs.k, _NAMES["q"], _NAMES["k"])
+        check_bandwidth_order(request.score, checked.inputs.k, _NAMES["q"], _NAMES["k"])
         rows = axis_of_points(named_array(x, "x", None, options))
         columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))
         watch.check()

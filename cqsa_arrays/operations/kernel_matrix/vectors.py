@@ -12,8 +12,8 @@ from ...calls.arguments import compute_dtype
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, as_source, common_dtype, converted, like, unconverted
 from ...storage.dtypes import BFLOAT16, element_dtype
-from ...storage.metadata.pairing import Axis, axes_of, warn_of_other_labels
-from ...storage.metadata.stored_labels import StoredLabels
+from ...storage.metadata.pairing import Axis, axes_of, check_labels
+from ...storage.metadata.stored_labels import StoredLabels, UnreadableLabels, UnreadableLabelsError
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import gpu_scope, is_cupy
 
@@ -31,14 +31,6 @@ class Vectors(NamedTuple):
     dtype: np.dtype
     gpu: int | None
 
-    def check_labels(self, axis: int, points: Axis) -> None:
-        """Warn if ``axis`` has other labels than the ``points`` that it is paired with."""
-        if points.labels is None:
-            return
-        axes = axes_of(self.given)
-        if axes:
-            warn_of_other_labels(axes[axis], points, self.name, "the kernel matrix")
-
     def columns(self, axis: int) -> Any:
         """Return the vectors, which lie along ``axis``, as the columns of a matrix. Call it on the array's GPU."""
         array = _as_dtype(self.array, self.dtype) if is_cupy(self.array) else self.array
@@ -55,6 +47,19 @@ class Vectors(NamedTuple):
             if not is_cupy(self.given):  # another library may reuse the memory of its array on another stream
                 cupy.cuda.get_current_stream().synchronize()
             return like(cupy.asarray(product), self.given)
+
+
+def check_vector_labels(given: Any, name: str, axis: int, points: Axis) -> None:
+    """Raise ArgumentError if the labels of ``axis`` contradict those of the ``points`` that it is paired with.
+
+    They are not applied, because the product has no labels to show its order, and is often added to the vector.
+    """
+    if points.labels is None:
+        return
+    axes = axes_of(given)
+    if axes:
+        remedy = f"Give it the order of the points, as with reindex(), or pass {name}.values to pair them by position."
+        check_labels(axes[axis], points, name, "the kernel matrix", remedy)
 
 
 def read_vectors(given: Any, name: str, matrix_dtype: np.dtype) -> Vectors:
@@ -105,7 +110,12 @@ def axis_of_points(points: Any) -> Axis:
     if not axes:
         return Axis()
     name, labels = axes[0]
-    return Axis(name, _CopiedLabels(labels) if isinstance(labels, StoredLabels) else labels)
+    if not isinstance(labels, StoredLabels):
+        return Axis(name, labels)
+    try:
+        return Axis(name, _CopiedLabels(labels))
+    except UnreadableLabelsError as error:
+        return Axis(name, UnreadableLabels(labels.place, len(labels), str(error)))
 
 
 class _CopiedLabels(StoredLabels):
@@ -114,6 +124,7 @@ class _CopiedLabels(StoredLabels):
     def __init__(self, labels: StoredLabels) -> None:
         self.place = f"a copy of {labels.place}"
         self.gaps = labels.gaps
+        self.restarts = labels.restarts
         self.names = getattr(labels, "names", [])  # those of the levels of a MultiIndex
         self._length = len(labels)
         self._labels = np.array(labels[:])

@@ -124,6 +124,7 @@ class Mask(Rebuildable, ABC):
     def shifted(self, rows: int) -> Mask:
         """Return the mask of the queries from row ``rows`` on, which are then counted from 0."""
 
+    @keeps_labels()
     def transposed(self) -> Mask:
         """Return the mask in which key j sees the queries that see it."""
         return Mask.operators.transposed(self)

@@ -21,6 +21,7 @@ from ..expressions.integers import OPERATIONS, VARIABLES, values
 from ..expressions.tracing import trace_condition
 from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, nodes_of, substituted, variables_of
 from ..ranges import Range
+from ..recipes import keeps_labels
 from . import algebra
 from .base import IntervalMask, Mask, Operators, Sizes, joined
 from .entry_bands import EntryBands
@@ -149,6 +150,7 @@ class Condition(Mask):
         node = self.with_arrays(lambda given: given.shifted(rows)).node
         return Condition(expression.shifted(node, rows), self.intervals.shifted(rows))
 
+    @keeps_labels()
     def transposed(self) -> Mask:
         node = self.with_arrays(lambda given: replace(given, is_transposed=not given.is_transposed)).node
         return Condition(substituted(node, TRANSPOSED)) & self.intervals.transposed()

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
 from ..ranges import Range
-from ..recipes import attachments_of
+from ..recipes import attachments_of, keeps_labels
 from .base import ANY, TABLE_ROW_BYTES, IntervalMask, Mask, Sizes, joined
 from .grid_axes import Axis, Reach, count_pairs, moved, simplified, visible_runs
 from .intervals import layered, piecewise
@@ -218,6 +218,7 @@ class GridWindow(Mask):
     def shifted(self, rows: int) -> GridWindow:
         return replace(self, origins=(self.first_query + rows, self.first_key))
 
+    @keeps_labels()
     def transposed(self) -> GridWindow:
         origins = (self.first_key, self.first_query) if self.origins else None
         return replace(self, before=self.after, after=self.before, origins=origins)

@@ -21,14 +21,13 @@ from ..libraries.sliced import NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
 from ..metadata import netcdf
 from ..metadata.conventions import dataset_behind, joined_variables, library_of
-from ..metadata.creator import is_own_creator
 from ..metadata.encoding import Encoding, Undecoded, encoding_of
 from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
 from ..opening.archives import READ_ERRORS
 from ..opening.inspection import Locking, opened
 from ..stored_array import StoredArray
 from ..zarr import store as zarr_store
-from .variable import Key, plain_value
+from .variable import Key
 
 # HDF5 and netCDF keep the structure of a file in these attributes. They take longer to read than most coordinates.
 _STRUCTURE = ("CLASS", "NAME", "DIMENSION_LIST", "REFERENCE_LIST", "_Netcdf4Dimid", "_Netcdf4Coordinates")
@@ -78,10 +77,6 @@ class FileVariable(ABC):
         """Return a copy of its attributes."""
 
     @abstractmethod
-    def creator(self) -> object:
-        """Return the attribute ``creator`` of its file."""
-
-    @abstractmethod
     def at(self, path: str) -> FileVariable | None:
         """Return the variable at an absolute ``path`` in the same file, if there is one."""
 
@@ -95,11 +90,6 @@ class FileVariable(ABC):
     def encoding(self, name: str) -> Encoding | None:
         """Return how its stored elements stand for values. Raises ArgumentError, naming ``name``."""
         return encoding_of(self.array, np.dtype(self.array.dtype), name)
-
-    @property
-    def is_in_output(self) -> bool:
-        """Whether its file is an output of this package."""
-        return is_own_creator(plain_value(self.creator()))
 
 
 def file_variable(array: Any) -> FileVariable | None:
@@ -206,9 +196,6 @@ class _Hdf5Variable(FileVariable):
                     attributes[name] = stored[name]
         return attributes
 
-    def creator(self) -> object:
-        return self._file.attrs.get("creator")
-
     def at(self, path: str) -> FileVariable | None:
         import h5py
 
@@ -280,9 +267,6 @@ class _NetcdfVariable(FileVariable):
     def attributes(self) -> dict[str, Any]:
         return dict(self.array.__dict__)
 
-    def creator(self) -> object:
-        return self._root.__dict__.get("creator")
-
     def at(self, path: str) -> FileVariable | None:
         *group_names, name = path.lstrip("/").split("/")
         group = self._root
@@ -321,9 +305,6 @@ class _ZarrVariable(FileVariable):
 
     def attributes(self) -> dict[str, Any]:
         return dict(self.array.attrs)
-
-    def creator(self) -> object:
-        return zarr_store.root_attributes(self.file + posixpath.dirname(self.path)).get("creator")
 
     def at(self, path: str) -> FileVariable | None:
         array = self._open_at(path)

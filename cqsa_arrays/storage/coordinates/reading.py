@@ -40,7 +40,6 @@ class Coordinates:
         self.file = owner.file
         with NETCDF_LOCK:
             self.dimensions = owner.dimensions()
-            self._is_in_output = owner.is_in_output
         self._lengths = dict(zip(self.dimensions, shape, strict=False))
 
     @lazy_attribute
@@ -171,9 +170,7 @@ class Coordinates:
         else:
             sample = read(tuple(slice(0, min(1, length)) for length in shape))
         elements = block_elements(sample.dtype, stored.chunks)
-        return Variable(
-            name, dimensions, shape, sample.dtype, attributes, read, elements, place, self._is_in_output, limits=limits
-        )
+        return Variable(name, dimensions, shape, sample.dtype, attributes, read, elements, place, limits=limits)
 
 
 def _encoding(stored: FileVariable, name: str) -> Encoding | None:

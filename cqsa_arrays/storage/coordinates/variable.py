@@ -72,7 +72,6 @@ class Variable:
     read: Callable[[Key], np.ndarray]
     block_elements: int
     place: str = ""
-    is_in_output: bool = False  # whether this package wrote its file
     role: Bounds | GridMapping | None = None
     limits: tuple[Limit, ...] = ()
 

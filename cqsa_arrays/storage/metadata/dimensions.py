@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
+from ...scoring.ranges import Range
 from ..coordinates.file_variables import file_variable
 from ..disk_array import DiskArray
 from ..layout import Layout
@@ -22,15 +24,49 @@ from ..stored_array import HDF5_KINDS
 from ..writing.names import RESERVED_NAMES, is_storable_name
 from ..zarr import store as zarr_store
 from .conventions import library_of
-from .labels import CoordinateEnds, Unindexed
-from .stored_labels import StoredLabels, labels_of_variable
-
-logger = logging.getLogger("cqsa_arrays")
+from .stored_labels import StoredLabels, UnreadableLabelsError, as_labels, labels_of_variable
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
 # A longer coordinate without an index is not loaded, because it would take memory outside the budget.
 MAX_LOADED_LABELS = 1 << 20
+# It is read in blocks of this many labels, because each read of a lazy array has a fixed cost.
+BLOCK_LABELS = 1 << 16
+
+
+class CoordinateLabels(StoredLabels):
+    """The labels of a coordinate of xarray that is too long or unfit for a pandas index. They reorder nothing."""
+
+    def __init__(self, coordinate: Any) -> None:
+        self._coordinate = coordinate
+        lazy = dask_array_in(coordinate)
+        self.place = f"coordinate {id(coordinate)}" if lazy is None else lazy.name
+        self.dimension = coordinate.dims[0]
+        self._block: tuple[Range, np.ndarray] | None = None
+
+    def __len__(self) -> int:
+        return len(self._coordinate)
+
+    def __getitem__(self, part: slice) -> np.ndarray:
+        start, stop, _ = part.indices(len(self))
+        block = self._block
+        if block is None or start < block[0].start or stop > block[0].stop:
+            block = self._read(Range(start, min(len(self), max(stop, start + BLOCK_LABELS))))
+            self._block = block
+        indices, labels = block
+        return labels[start - indices.start : stop - indices.start]
+
+    def _read(self, indices: Range) -> tuple[Range, np.ndarray]:
+        try:
+            labels = np.asarray(loaded(self._coordinate[indices.slice]).values)
+        except Exception as error:  # a lazy array may run any code
+            raise UnreadableLabelsError(f"the coordinate {self.dimension!r} cannot be read: {error!r}") from error
+        return indices, as_labels(labels, {}) if labels.dtype.kind in "SU" else labels
+
+    @property
+    def reordering_advice(self) -> str:
+        by_label = f"To pair them by label, give the coordinate an index, with set_xindex({self.dimension!r})."
+        return f"{by_label} To pair them by position, pass .values."
 
 
 def dimension_names(array: Any) -> tuple[Any, ...] | None:
@@ -79,13 +115,10 @@ def is_generated(name: Any) -> bool:
     return bool(_GENERATED.match(str(name)))
 
 
-def indexes_of(array: Any, *, reorders_unindexed: bool = True) -> list[Any]:
-    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays.
-
-    A coordinate without a pandas index gives an index that is named ``Unindexed(reorders_unindexed)``.
-    """
+def indexes_of(array: Any) -> list[Any]:
+    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays."""
     if library_of(array) == "xarray" and hasattr(type(array), "xindexes"):
-        return [_labels_of(array, name, may_reorder=reorders_unindexed) for name in dimension_names(array) or ()]
+        return [_labels_of(array, name) for name in dimension_names(array) or ()]
     return list(array.axes) if is_frame(array) else []
 
 
@@ -100,7 +133,7 @@ def pandas_index(array: Any, dimension: Any) -> Any:
         return None
 
 
-def _labels_of(array: Any, dimension: Any, *, may_reorder: bool = True) -> Any:
+def _labels_of(array: Any, dimension: Any) -> Any:
     """Return the labels of a dimension of a DataArray, from its index or else its coordinate; None if it has none."""
     index = pandas_index(array, dimension)
     if index is not None:
@@ -109,15 +142,14 @@ def _labels_of(array: Any, dimension: Any, *, may_reorder: bool = True) -> Any:
     if coordinate is None or coordinate.dims != (dimension,):
         return None
     if len(coordinate) > MAX_LOADED_LABELS:
-        return CoordinateEnds(coordinate)
+        return CoordinateLabels(coordinate)
     try:
         index = loaded(coordinate).to_index().to_flat_index()
         if index.dtype == object:
             hash(tuple(index))  # labels must be hashable to be matched
-    except Exception as error:  # noqa: BLE001 - labels may be any objects, and must not end a call that needs none
-        logger.warning("the labels of %r are ignored, because they cannot be read or compared (%r)", dimension, error)
-        return None
-    return index.rename(Unindexed(may_reorder))
+    except Exception:  # noqa: BLE001 - labels may be any objects, and must not end a call that needs none
+        return CoordinateLabels(coordinate)
+    return index
 
 
 def stored_labels_of(array: Any) -> list[StoredLabels | None]:

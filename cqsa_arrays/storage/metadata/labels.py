@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
-from ..libraries.dask_arrays import dask_array_in, loaded
 from .calendar_dates import with_numpy_dates
-from .stored_labels import StoredLabels, as_labels
+from .stored_labels import StoredLabels, UnreadableLabelsError, as_labels
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -30,55 +29,36 @@ ROUNDING_OF_SIZE = 1e-4
 # The same for a single number, and for a coordinate of several axes, whose neighbours may be equal.
 ROUNDING_OF_NUMBER = 1e-12
 ROUNDING_OF_FLOAT32 = 2.0**-22
+# An odd number near 2**64 over the golden ratio. A product with it scatters numbers that are close together.
+SCATTERING = np.uint64(0x9E3779B97F4A7C15)
 
 
-@dataclass(frozen=True, slots=True)
-class Unindexed:
-    """The name of an index that was made from a coordinate of xarray without one.
+class _Sample(NamedTuple):
+    """Some ``labels`` of an axis, and their ``indices``."""
 
-    Such labels never stop a call, because releases up to 0.10.7 ignored them. Unless they ``may_reorder`` an input,
-    they only cause warnings.
-    """
-
-    may_reorder: bool
+    labels: np.ndarray
+    indices: np.ndarray
 
 
-class CoordinateEnds(StoredLabels):
-    """The labels of a long coordinate of xarray without an index, which may not fit in memory.
-
-    Only a window at each end is compared, so they never reorder an input.
-    """
-
-    name = Unindexed(may_reorder=False)
-
-    def __init__(self, coordinate: Any) -> None:
-        self._coordinate = coordinate
-        lazy = dask_array_in(coordinate)
-        self.place = f"coordinate {id(coordinate)}" if lazy is None else lazy.name
-        self.gaps = [Range(WINDOW, len(coordinate) - WINDOW)]
-
-    def __len__(self) -> int:
-        return len(self._coordinate)
-
-    def __getitem__(self, part: slice) -> np.ndarray:
-        return np.asarray(loaded(self._coordinate[part]).to_index().to_flat_index())
-
-
-def are_unindexed(labels: Any) -> bool:
-    """Whether these are the labels of a coordinate of xarray that has no pandas index."""
-    return isinstance(getattr(labels, "name", None), Unindexed)
-
-
-def _may_reorder(labels: Any) -> bool:
-    return labels.name.may_reorder if are_unindexed(labels) else hasattr(labels, "get_indexer")
+@contextmanager
+def comparing(argument: str, partner: str) -> Iterator[None]:
+    """Raise ArgumentError if the labels of these two arguments turn out to be unreadable, or unfit for comparison."""
+    try:
+        yield
+    except ArgumentError:
+        raise
+    except (UnreadableLabelsError, TypeError, ValueError, OverflowError) as error:
+        sentence = f"its labels cannot be compared with those of {partner} ({error})"
+        remedy = "To pair them by position, pass one without labels: its .values, or cqsa.open(name)[...] for a file."
+        raise ArgumentError(argument, "unusable labels", "comparable ones", remedy, sentence=sentence) from error
 
 
 def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
     """Return the index of each ``wanted`` label in ``labels``.
 
-    Returns None unless both are pandas indexes that may reorder an input, with the same labels, each once.
+    Returns None unless both are pandas indexes with the same labels, each once.
     """
-    if not (_may_reorder(labels) and _may_reorder(wanted)) or len(labels) != len(wanted):
+    if not (hasattr(labels, "get_indexer") and hasattr(wanted, "get_indexer")) or len(labels) != len(wanted):
         return None
     labels = _in_level_order(labels, wanted)
     labels, wanted = _in_one_precision(_flat_native(labels), _flat_native(wanted))
@@ -143,11 +123,12 @@ def first_difference(labels: Any, wanted: Any) -> Range | None:
     return None
 
 
-def _windows(labels: Any, wanted: Any, indices: Range) -> Iterator[Range]:
-    """Yield windows of those ``indices`` for which both axes have labels."""
-    gaps = sorted(gap for index in (labels, wanted) if isinstance(index, StoredLabels) for gap in index.gaps)
+def _windows(labels: Any, wanted: Any, indices: Range, shift: int = 0) -> Iterator[Range]:
+    """Yield windows of those ``indices`` i for which there are both ``labels[i + shift]`` and ``wanted[i]``."""
+    gaps = [Range(gap.start - shift, gap.stop - shift) for gap in getattr(labels, "gaps", ())]
+    gaps += getattr(wanted, "gaps", ())
     start = indices.start
-    for gap in (*gaps, Range(indices.stop, indices.stop)):
+    for gap in (*sorted(gaps), Range(indices.stop, indices.stop)):
         stop = min(gap.start, indices.stop)
         for first in range(start, stop, WINDOW):
             yield Range(first, min(first + WINDOW, stop))
@@ -189,11 +170,9 @@ def first_unequal_labels(labels: Any, wanted: Any) -> tuple[str, str] | None:
     window = first_difference(labels, wanted)
     if window is None:
         return None
-    # Also read some labels before the window, so that the preview does not take its start for that of the axis.
-    windows = list(_windows(labels, wanted, Range(max(0, window.start - PREVIEW), window.stop)))
-    sample, wanted_sample = _read(labels, wanted, windows)
+    sample, wanted_sample = _read(labels, wanted, [window])
     start = _first_unequal(sample, wanted_sample)
-    return _preview(sample, start), _preview(wanted_sample, start)
+    return _preview(sample, start, window.start), _preview(wanted_sample, start, window.start)
 
 
 def are_positions(labels: Any) -> bool:
@@ -201,70 +180,138 @@ def are_positions(labels: Any) -> bool:
     return np.array_equal(labels, np.arange(len(labels)))
 
 
-def are_in_output(labels: Any) -> bool:
-    """Whether these are the labels of an output file, which may cause a warning, but never change or stop a call.
-
-    Outputs had no labels until version 0.6.0, so programs rely on their being paired by position.
-    """
-    return isinstance(labels, StoredLabels) and labels.is_in_output
-
-
-def never_refuse(labels: Any) -> bool:
-    """Whether a contradiction with these labels causes only a warning, because earlier releases accepted it."""
-    return are_in_output(labels) or are_unindexed(labels)
-
-
 def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> None:
-    """Log the ``position_warning`` of two axes, or raise its error."""
-    warning = position_warning(labels, wanted, argument, partner, of_features=of_features)
-    if warning:
-        logger.warning("%s", warning)
+    """Log the ``position_remark`` of two axes, or raise its error."""
+    remark = position_remark(labels, wanted, argument, partner, of_features=of_features)
+    if remark:
+        logger.info("%s", remark)
 
 
-def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> str:
-    """Return a warning if axes that are paired by position differ in labels. Raises ArgumentError if these contradict.
+def position_remark(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> str:
+    """Return a remark if axes that are paired by position differ in labels. Raises ArgumentError if these contradict.
 
     Labels contradict the positions if the axes have the same label in different places. A constant lag is allowed,
     because keys x[:-1] with values x[1:] are a forecast, but not in the names ``of_features``. A numbering that
-    restarts in each part contradicts only one that restarts in the same places. See also ``never_refuse``.
+    restarts in each part contradicts only one that restarts in the same places.
     """
     window = first_difference(labels, wanted)
     if window is None:
         return ""
     # Also read the end: if one axis is reversed, the first labels of the other are there.
     last = Range(max(window.stop, len(labels) - WINDOW), len(labels))
-    sample, wanted_sample = _read(labels, wanted, [window, *_windows(labels, wanted, last)])
-    position = {label: i for i, label in enumerate(sample.tolist())}
-    for missing in (None, ""):  # NaT, and a text that was never written, may be anywhere
-        position.pop(missing, None)
-    # For each label that both samples have: how far apart its two places are.
-    shifts = {position[label] - i for i, label in enumerate(wanted_sample.tolist()) if label in position}
+    windows = [window, *_windows(labels, wanted, last)]
+    sample, wanted_sample = _read(labels, wanted, windows)
     start = _first_unequal(sample, wanted_sample)
     place = _in_part(labels, window.start + start, argument)
-    found = _preview(sample, start) + place
-    expected = _preview(wanted_sample, start) + _in_part(wanted, window.start + start, partner)
+    preview = _preview(sample, start, window.start)
+    found = preview + place
+    expected = _preview(wanted_sample, start, window.start) + _in_part(wanted, window.start + start, partner)
+    unrelated = f"{argument} has the labels {found}, but {partner} has {expected}. They are paired by position"
+    shifted = f"the labels of {argument}{place} are those of {partner}, shifted. They are paired by position"
+    if getattr(labels, "restarts", ()) != getattr(wanted, "restarts", ()):  # their places mean nothing
+        return unrelated
+
+    indices = np.concatenate([np.arange(some.start, some.stop) for some in windows])
+    shifts = _shifts(_Sample(sample, indices), _Sample(wanted_sample, indices))
+    if _has_constant_difference(labels, wanted):
+        return unrelated if shifts <= {0} else shifted
+    if shifts <= {0} and window.stop < last.start:  # a label may have moved to or from the middle
+        shifts |= _shifts(*_common_samples(labels, wanted, Range(window.start, len(labels))))
+    if shifts <= {0} and not _are_rounded_and_reordered(sample, wanted_sample):
+        return unrelated
     are_feature_names = of_features and sample.dtype == object  # names are strings, which pandas stores as objects
-    has_other_numbering = getattr(labels, "restarts", ()) != getattr(wanted, "restarts", ())
-    warning = f"{argument} has the labels {found}, but {partner} has {expected}. They are paired by position"
-    if shifts <= {0} or has_other_numbering:  # no label has moved, or their places mean nothing
-        return warning
-    if (len(shifts) == 1 and not are_feature_names) or _has_constant_lag(sample, wanted_sample):
-        return f"the labels of {argument}{place} are those of {partner}, shifted. They are paired by position"
-    if are_unindexed(labels) or are_unindexed(wanted):
-        return f"{warning}. To pair them by label, give the coordinate an index, with set_xindex()"
-    if are_in_output(labels) or are_in_output(wanted):
-        return warning
+    if len(shifts) == 1 and not are_feature_names and _is_shifted(labels, wanted, shifts.pop()):
+        return shifted
+
     remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
     for axis in (wanted, labels):
         if isinstance(axis, StoredLabels):
-            order = f"one order of {axis.dimension!r}"
-            remedy = f"Files are not reordered. Pass the variables that xarray opens, or save them in {order}."
+            remedy = axis.reordering_advice or remedy
     # Functions may rename the argument of an error, so its text names the part in any case.
-    found = _preview(sample, start) + _in_part(labels, window.start + start, "")
+    found = preview + _in_part(labels, window.start + start, "")
     sentence = f"its labels {found} do not match those of {partner}, {expected}"
     raise ArgumentError(
         argument, f"the labels {found}", f"those of {partner}, each once: {expected}", remedy, sentence=sentence
     )
+
+
+def _shifts(sample: _Sample, wanted: _Sample) -> set[int]:
+    """Return for each label that both samples have how far apart its two places are."""
+    position = dict(zip(sample.labels.tolist(), sample.indices.tolist(), strict=True))
+    for missing in (None, ""):  # NaT, and a text that was never written, may be anywhere
+        position.pop(missing, None)
+    places = zip(wanted.labels.tolist(), wanted.indices.tolist(), strict=True)
+    return {position[label] - index for label, index in places if label in position}
+
+
+def _common_samples(labels: Any, wanted: Any, indices: Range) -> tuple[_Sample, _Sample]:
+    """Return at most a window of the labels of each axis, from those ``indices`` at which the two differ.
+
+    Each axis keeps the labels with the lowest hashes, so both choose the same ones wherever these stand. That reveals
+    any reordering in one pass. It may miss a few common labels among very many that only one axis has.
+    """
+    kept: dict[int, tuple[_Sample, np.ndarray]] = {}
+    for window in _windows(labels, wanted, indices):
+        blocks = _read(labels, wanted, [window])
+        differs = ~labels_agree(*blocks)
+        for axis, block in enumerate(blocks):
+            chosen = np.flatnonzero(differs & _are_present(block))
+            sample = _Sample(block[chosen], window.start + chosen)
+            hashes = _hashes(sample.labels, as_text=any(each.dtype == object for each in blocks))
+            if axis in kept:
+                earlier, earlier_hashes = kept[axis]
+                sample = _Sample(*map(concatenated, zip(earlier, sample, strict=True)))
+                hashes = np.concatenate([earlier_hashes, hashes])
+            lowest = hashes.argpartition(WINDOW)[:WINDOW] if len(hashes) > WINDOW else slice(None)
+            kept[axis] = _Sample(sample.labels[lowest], sample.indices[lowest]), hashes[lowest]
+    return kept[0][0], kept[1][0]
+
+
+def _are_present(labels: np.ndarray) -> np.ndarray:
+    if labels.dtype == object:
+        return np.array([not (isinstance(label, str) and not label) for label in labels], bool)
+    return np.asarray(labels == labels)
+
+
+def _hashes(labels: np.ndarray, *, as_text: bool) -> np.ndarray:
+    """Return a number for each label that is the same in every process."""
+    if as_text or labels.dtype.kind not in "biufmM":
+        bits = np.array([zlib.crc32(str(label).encode(errors="replace")) for label in labels], np.uint64)
+    else:
+        bits = labels.astype(np.float64).view(np.uint64)
+    return (bits ^ (bits >> np.uint64(32))) * SCATTERING
+
+
+def _are_rounded_and_reordered(labels: np.ndarray, wanted: np.ndarray) -> bool:
+    """Whether both have the same numbers or dates in another order, although rounding has left none equal."""
+    if not (labels.dtype.kind == wanted.dtype.kind == "M" or {labels.dtype.kind, wanted.dtype.kind} <= set("iuf")):
+        return False
+    are_present = _are_present(labels) & _are_present(wanted)
+    labels = labels[are_present]
+    wanted = wanted[are_present]
+    return bool(labels_agree(np.sort(labels), np.sort(wanted)).all() and not labels_agree(labels, wanted).all())
+
+
+def _is_shifted(labels: Any, wanted: Any, shift: int) -> bool:
+    """Whether ``labels[i + shift]`` is ``wanted[i]`` wherever both exist."""
+    overlap = Range(max(0, -shift), len(wanted) - max(0, shift))
+    windows = _windows(labels, wanted, overlap, shift)
+    return all(labels_agree(*_read(labels, wanted, [window], shift)).all() for window in windows)
+
+
+def _has_constant_difference(labels: Any, wanted: Any) -> bool:
+    first = None
+    for window in _windows(labels, wanted, Range(0, len(labels))):
+        actual, expected = _read(labels, wanted, [window])
+        try:
+            differences = actual - expected
+            if first is None:
+                first = differences[0]
+            if not (differences == first).all():
+                return False
+        except TypeError:
+            return False
+    return True
 
 
 def _in_part(labels: Any, index: int, subject: str) -> str:
@@ -278,10 +325,10 @@ def _first_unequal(labels: np.ndarray, wanted: np.ndarray) -> int:
     return next((i for i in unequal if str(labels[i]) != str(wanted[i])), 0)
 
 
-def _preview(labels: np.ndarray, index: int) -> str:
-    """Format some labels for a message: the first ones, unless these end before ``index``."""
+def _preview(labels: np.ndarray, index: int, offset: int) -> str:
+    """Format ``labels`` that begin at ``offset`` of their axis: the first ones, unless these end before ``index``."""
     start = 0 if index < PREVIEW else index
-    before = "..., " if start else ""
+    before = "..., " if start or offset else ""
     after = ", ..." if len(labels) > start + PREVIEW else ""
     return f"[{before}{', '.join(map(str, labels[start : start + PREVIEW]))}{after}]"
 
@@ -292,33 +339,10 @@ def has_same_labels(labels: Any, wanted: Any) -> bool:
     return set(actual.tolist()) == set(expected.tolist())
 
 
-def warn_of_moved_labels(labels: Any, wanted: Any, argument: str, partner: str) -> None:
-    """Warn if two short axes that are paired by position have a label in different places."""
-    actual, expected = (index.tolist() for index in _read(labels, wanted, [Range(0, len(labels))]))
-    position = {label: i for i, label in enumerate(actual)}
-    moved = [label for i, label in enumerate(expected) if position.get(label, i) != i]
-    if moved:
-        text = "%s has the label %r in another place than %s. They are paired by position"
-        logger.warning(text, argument, moved[0], partner)
-
-
-def warn_of_incomparable_labels(argument: str, partner: str, error: Exception) -> None:
-    """Warn that two axes are paired by position, because comparing their labels has raised ``error``."""
-    text = "the labels of %s cannot be compared with those of %s (%s). They are paired by position"
-    logger.warning(text, argument, partner, error)
-
-
-def _has_constant_lag(labels: np.ndarray, wanted: np.ndarray) -> bool:
-    try:
-        return len(set(labels - wanted)) == 1
-    except TypeError:
-        return False
-
-
-def _read(labels: Any, wanted: Any, windows: list[Range]) -> tuple[np.ndarray, np.ndarray]:
-    """Read these ``windows`` of both axes, in types that can be compared."""
+def _read(labels: Any, wanted: Any, windows: list[Range], shift: int = 0) -> tuple[np.ndarray, np.ndarray]:
+    """Read these ``windows`` of both axes, in types that can be compared. Those of ``labels`` move by ``shift``."""
     labels = _in_level_order(labels, wanted)
-    actual = concatenated([np.asarray(labels[window.slice]) for window in windows])
+    actual = concatenated([np.asarray(labels[window.start + shift : window.stop + shift]) for window in windows])
     expected = concatenated([np.asarray(wanted[window.slice]) for window in windows])
     return _in_one_type(_with_text(actual), _with_text(expected))
 

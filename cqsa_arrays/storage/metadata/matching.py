@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from ...scoring.recipes import has_labels, nested_operands, recipe_of
+from ...scoring.recipes import Recipe, has_labels, nested_operands, recipe_of
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..disk_array import DiskArray
@@ -29,17 +29,15 @@ from .dimensions import dimension_names, indexes_of, is_generated, stored_labels
 from .labels import (
     are_equal,
     are_positions,
-    are_unindexed,
     check_levels,
     check_positions,
+    comparing,
     first_difference,
     has_same_labels,
-    never_refuse,
     permutation,
-    warn_of_incomparable_labels,
-    warn_of_moved_labels,
 )
-from .pairing import Axis, warn_of_other_labels
+from .pairing import Axis, check_labels
+from .stored_labels import StoredLabels
 
 _HEADS = re.compile(r"heads?", re.IGNORECASE)
 _TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
@@ -54,6 +52,7 @@ _PARTNERS = {
 }
 # The partners of all other inputs, which have the axes of the result.
 _LIKE_RESULT = {"b": "qb", "h": "qh", "n": "qn", "d": "vd"}
+_TRANSPOSED_PARTNERS = {"qn": "kn", "kn": "qn"}
 
 
 @dataclass(slots=True)
@@ -90,34 +89,26 @@ class _Axes:
         return "".join(reversed(backwards)) or self.letters
 
 
-class NeedsGivenOrder(Exception):
-    """Coordinates without an index would reorder k, but v cannot follow. Such labels must not stop the call."""
-
-
-def match_arrays(arrays: Mapping[str, Any], layout: str | None, *, reorders_unindexed: bool) -> dict[str, Any]:
+def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any]:
     """Return q, k, v, mask and bias by name; those with named dimensions or labels as a ``MatchedArray``.
 
     Any further arrays have the axes of the result. Raises ArgumentError if the names do not determine the token axis,
-    or if labels contradict each other. ``indexes_of`` explains ``reorders_unindexed``, which may raise
-    ``NeedsGivenOrder``.
+    or if labels contradict each other.
     """
     layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
-    axes = {name: _axes_of(array, name, layouts.get(name), reorders_unindexed) for name, array in arrays.items()}
+    axes = {name: _axes_of(array, name, layouts.get(name)) for name, array in arrays.items()}
     matched = dict(arrays)
     named = [name for name in axes if axes[name].letters]
     if named:
         if layout is None:
             _choose_query_axes(axes["q"], axes["k"])
         _match_names(axes)
-    has_unindexed = any(are_unindexed(labels) for name in "qk" for labels in axes[name].labels)
     for name in named:
         matched[name] = MatchedArray(arrays[name], Layout(axes[name].letters), _match_labels(axes, name))
     if "k" in named and arrays["v"] is not None:
         # If the heads or batch entries of k were reordered, those of v must have followed.
         reordered = matched["k"].positions.keys() & set("bh")
         if any(not are_equal(axes["v"].labels_of(letter), axes["k"].labels_of(letter)) for letter in reordered):
-            if has_unindexed and reorders_unindexed:
-                raise NeedsGivenOrder
             found = "heads or batch entries without the labels of k, which are in another order than those of q"
             expected = "labels that say which order it has"
             sentence = (
@@ -130,7 +121,7 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None, *, reorders_unin
 
 def match_rows(
     arrays: Mapping[str, Any], layouts: Mapping[str, str | Layout | None], labelled: Mapping[str, str],
-    features: Mapping[str, tuple[str, ...]], *, reorders_unindexed: bool,
+    features: Mapping[str, tuple[str, ...]],
 ) -> dict[str, Any]:  # fmt: skip
     """Return a ``MatchedArray`` for each of the ``arrays`` that has names or labels.
 
@@ -139,7 +130,7 @@ def match_rows(
     the same feature, it is reordered to match that axis. Letters are those of layouts: "d" is the last axis of the
     features, and "n" the one before it.
     """
-    axes_by_name = {name: _axes_of(array, name, layouts[name], reorders_unindexed) for name, array in arrays.items()}
+    axes_by_name = {name: _axes_of(array, name, layouts[name]) for name, array in arrays.items()}
     first_name, first_axes = next(iter(axes_by_name.items()))
     if layouts[first_name] is None:  # choose its axes by their names; there are no keys to compare with
         _choose_query_axes(first_axes, first_axes)
@@ -158,7 +149,7 @@ def match_rows(
         for letter, feature in zip("dn", reversed(features[name]), strict=False):
             labels = axes.labels_of(letter)
             if labels is not None and orders.get(letter) is None:
-                orders[letter] = _feature_order(labels, name, earlier_axes[feature])
+                orders[letter] = _feature_order(labels, name, feature, earlier_axes[feature])
                 earlier_axes[feature].append((name, labels))
         if axes.letters:  # an array without names or labels has none
             positions = {letter: order for letter, order in orders.items() if order is not None}
@@ -166,92 +157,136 @@ def match_rows(
     return matched
 
 
-def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -> np.ndarray | None:
+def _feature_order(labels: Any, argument: str, feature: str, earlier: list[tuple[str, Any]]) -> np.ndarray | None:
     """Return the indices that give ``labels`` the order of the first ``earlier`` axis with the same labels.
 
-    Returns None to pair them by position. Axes with other labels may hold other quantities, so they are no error.
+    Returns None to pair them by position. Axes with other labels may hold other quantities, so they are an error only
+    if a label is in two different places.
     """
     same_length = [(name, wanted) for name, wanted in earlier if len(wanted) == len(labels)]
-    same_length.sort(key=lambda axis: never_refuse(axis[1]))  # earlier releases ignored these, so others go first
+    same_length.sort(key=lambda axis: isinstance(axis[1], StoredLabels))  # those of a file reorder nothing
     for name, wanted in same_length:
-        if has_same_labels(labels, wanted):
-            return _reordering(labels, wanted, argument, f"{name}d")
+        with comparing(argument, name):
+            if first_difference(labels, wanted) is None:
+                return None
+            if has_same_labels(labels, wanted):
+                return _reordering(labels, wanted, argument, f"{name}d")
     for name, wanted in same_length:
-        warn_of_moved_labels(labels, wanted, argument, name)
+        with comparing(argument, name):
+            # The function of ``map_rows`` may subtract each of its "columns" from the next, whatever their names.
+            check_positions(labels, wanted, argument, name, of_features=feature != "columns")
     return None
 
 
-def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None, *, reorders_unindexed: bool) -> Any:
+def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None) -> Any:
     """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
-    axes = _axes_of_both(q, k, layout, reorders_unindexed)
-    rebuilt: dict[int, Any] = {}  # by the id of the original
-    for value in nested_operands([mask_or_score]):
-        rebuilt[id(value)] = _rebuild(value, rebuilt, axes, reorders_unindexed)
-    return rebuilt.get(id(mask_or_score), mask_or_score)
+    if recipe_of(mask_or_score) is None:
+        return mask_or_score
+    axes = _axes_of_both(q, k, layout)
+    values = nested_operands([mask_or_score])
+    # By the id of each value: whether it serves transposed, or not, or both.
+    uses: dict[int, set[bool]] = defaultdict(set, {id(mask_or_score): {False}})
+    for value in reversed(values):
+        recipe = _recipe(value)
+        for operand in filter(recipe_of, recipe.arguments.values()):
+            uses[id(operand)] |= {is_transposed != _transposes(recipe) for is_transposed in uses[id(value)]}
+    rebuilt: dict[tuple[int, bool], Any] = {}
+    for value in values:
+        for is_transposed in sorted(uses[id(value)]):
+            rebuilt[id(value), is_transposed] = _rebuild(_recipe(value), rebuilt, axes, is_transposed=is_transposed)
+    return rebuilt[id(mask_or_score), False]
+
+
+def match_transposed_mask(array: Any, q: Any, k: Any, layout: str | None) -> MatchedArray | None:
+    """Return the array of a transposed mask with a row for each query, if its labels reorder it; otherwise None."""
+    pairs = _axes_of(array, "mask", None)
+    if not pairs.letters:
+        return None
+    pairs.letters = pairs.letters.translate(str.maketrans("nd", "dn"))
+    positions = _match_labels(_axes_of_both(q, k, layout) | {"mask": pairs}, "mask")
+    return MatchedArray(array, Layout(pairs.letters), positions) if positions else None
 
 
 def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
-    """Warn if a vector with a value for each head, which is used by position, has other labels than q and k."""
-    _compared(array, argument, ("qh",), _axes_of_both(q, k, layout, reorders_unindexed=False))
+    """Raise ArgumentError if a vector with a value for each head has labels that contradict those of q and k."""
+    _compared(array, argument, ("qh",), _axes_of_both(q, k, layout))
 
 
-def _axes_of_both(q: Any, k: Any, layout: str | None, reorders_unindexed: bool) -> dict[str, _Axes]:
+def _axes_of_both(q: Any, k: Any, layout: str | None) -> dict[str, _Axes]:
     """Return the axes of q and k by name, with the letters that a call gives them."""
-    axes = {"q": _axes_of(q, "q", layout, reorders_unindexed), "k": _axes_of(k, "k", layout, reorders_unindexed)}
+    axes = {"q": _axes_of(q, "q", layout), "k": _axes_of(k, "k", layout)}
     if layout is None:
         _choose_query_axes(axes["q"], axes["k"])
     axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
     return axes
 
 
-def _rebuild(value: Any, rebuilt: Mapping[int, Any], axes: Mapping[str, _Axes], reorders_unindexed: bool) -> Any:
-    """Rebuild a mask or score from aligned arguments, and from its ``rebuilt`` operands."""
+def _recipe(value: Any) -> Recipe:
     recipe = recipe_of(value)
     assert recipe is not None
-    arguments = {name: rebuilt.get(id(argument), argument) for name, argument in recipe.arguments.items()}
+    return recipe
+
+
+def _transposes(recipe: Recipe) -> bool:
+    return recipe.function.__name__ == "transposed"
+
+
+def _rebuild(
+    recipe: Recipe, rebuilt: Mapping[tuple[int, bool], Any], axes: Mapping[str, _Axes], *, is_transposed: bool
+) -> Any:
+    """Rebuild a mask or score from aligned arguments, and from its ``rebuilt`` operands.
+
+    The queries of a mask that ``is_transposed`` afterwards are the keys of the call, and the other way round.
+    """
+    if _transposes(recipe):  # each class has its own method, and another order of ids may give another class
+        [operand] = recipe.arguments.values()
+        return rebuilt[id(operand), not is_transposed].transposed()
+    arguments = {name: rebuilt.get((id(given), is_transposed), given) for name, given in recipe.arguments.items()}
     if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
         # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
         ids = arguments["query_ids"]
-        id_labels = indexes_of(ids, reorders_unindexed=reorders_unindexed)
         key_labels = axes["k"].labels_of("n")
-        if any(permutation(labels, key_labels) is not None for labels in id_labels):
+        if any(permutation(labels, key_labels) is not None for labels in indexes_of(ids)):
             arguments["key_ids"] = ids
+        else:  # both sides follow the queries of the call
+            is_transposed = False
     for name, partners in recipe.partners.items():
         array: Any = arguments.get(name)
         if not (has_labels(array) and array.ndim):
             continue
+        partners = partners[-array.ndim :]
+        if is_transposed:
+            partners = tuple(_TRANSPOSED_PARTNERS.get(partner, partner) for partner in partners)
         if recipe.by_position:
-            arguments[name] = _compared(array, name, partners[-array.ndim :], axes)
+            arguments[name] = _compared(array, name, partners, axes)
         else:
-            arguments[name] = _aligned(array, name, partners[-array.ndim :], axes, reorders_unindexed)
+            arguments[name] = _aligned(array, name, partners, axes)
     return recipe.function(**arguments)
 
 
 def _compared(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
-    """Return the values of a small labelled array as they are. Warn if its labels are not those of its partners."""
+    """Return the values of a small labelled array as they are. Raises ArgumentError if its labels contradict that."""
     names = dimension_names(array) or [None] * array.ndim
     for name, labels, partner in zip(names, indexes_of(array), partners, strict=True):
         letter = partner[1:]
         for input_name in "qk":  # q and k share the batch, and some arguments have a value for each key head
             input_axis = Axis(axes[input_name].name_of(letter), axes[input_name].labels_of(letter))
             if labels is not None and input_axis.labels is not None and len(labels) == len(input_axis.labels):
-                warn_of_other_labels(Axis(name, labels), input_axis, argument, input_name)
+                check_labels(Axis(name, labels), input_axis, argument, input_name)
                 break
     return read_whole(array, argument)
 
 
-def _aligned(
-    array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes], reorders_unindexed: bool
-) -> np.ndarray:
+def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
     """Return the values of a small labelled array, with each axis in the order of its partner in ``partners``."""
     if dimension_names(array) == tuple(axes[partner[0]].name_of(partner[1]) for partner in reversed(partners)):
         array = array.T
     values = read_whole(array, argument)
-    indexes = indexes_of(array, reorders_unindexed=reorders_unindexed)
+    indexes = indexes_of(array)
     for axis, (labels, partner) in enumerate(zip(indexes, partners, strict=True)):
         name = partner[0]
         letter = partner[1]
-        if letter != "n" and _yields_to_keys(axes[name].labels_of(letter), axes["k"].labels_of(letter)):
+        if letter != "n" and _yields_to_keys(labels, axes[name].labels_of(letter), axes["k"].labels_of(letter)):
             name = "k"  # q and k share all axes but the tokens
         # If the partner is from xarray or a file, the default index of pandas gives positions, not labels.
         if is_frame(array) and axes[name].names and are_positions(labels):
@@ -262,14 +297,16 @@ def _aligned(
     return values
 
 
-def _yields_to_keys(labels: Any, key_labels: Any) -> bool:
-    """Whether a parameter follows the ``key_labels`` of an axis rather than these ``labels`` of its partner."""
-    if labels is None:
+def _yields_to_keys(labels: Any, query_labels: Any, key_labels: Any) -> bool:
+    """Whether a parameter with these ``labels`` follows k, because only k has labels that can reorder it."""
+    if query_labels is None:
         return True
-    return never_refuse(labels) and key_labels is not None and permutation(key_labels, labels) is None
+    if permutation(labels, query_labels) is not None:
+        return False
+    return permutation(labels, key_labels) is not None
 
 
-def _axes_of(array: Any, argument: str, layout: str | Layout | None, reorders_unindexed: bool) -> _Axes:
+def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
     """Return the axes of an input; empty ones if it has no names or labels."""
     check_open(array, argument)
     if isinstance(array, DiskArray) and array.stored.has_parts:
@@ -277,7 +314,7 @@ def _axes_of(array: Any, argument: str, layout: str | Layout | None, reorders_un
     if library_of(array) == "netCDF4" and len(joined_variables(array)) > 1:
         check_joined_variables(joined_variables(array), argument)
     names = dimension_names(array) or ()
-    labels = indexes_of(array, reorders_unindexed=reorders_unindexed)
+    labels = indexes_of(array)
     if not (names or labels):
         return _Axes()
     if has_labels(array):  # only its rank decides its layout, so it need not be opened
@@ -397,8 +434,6 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
         indices = _reordering(labels, wanted, argument, partner)
         if indices is not None:
             positions[letter] = indices
-            if are_unindexed(labels):  # later inputs must not be refused because of them
-                wanted = labels[indices]
             input_axes.labels[input_axes.letters.index(letter)] = wanted
     return positions
 
@@ -407,20 +442,11 @@ def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.nda
     """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
     if labels is None or wanted is None or len(labels) != len(wanted):
         return None
-    try:
-        return _reordering_of_labels(labels, wanted, argument, partner)
-    except Exception as error:  # such labels may be any objects, and long ones are read only now
-        if not (are_unindexed(labels) or are_unindexed(wanted)):
-            raise
-        warn_of_incomparable_labels(argument, partner[:-1], error)
-        return None
-
-
-def _reordering_of_labels(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
-    check_levels(labels, wanted, argument, partner[:-1])
-    if first_difference(labels, wanted) is None:
-        return None
-    indices = permutation(labels, wanted)
-    if indices is None:
-        check_positions(labels, wanted, argument, partner[:-1], of_features=partner[-1] == "d")
+    with comparing(argument, partner[:-1]):
+        check_levels(labels, wanted, argument, partner[:-1])
+        if first_difference(labels, wanted) is None:
+            return None
+        indices = permutation(labels, wanted)
+        if indices is None:
+            check_positions(labels, wanted, argument, partner[:-1], of_features=partner[-1] == "d")
     return indices

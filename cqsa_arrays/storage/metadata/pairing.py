@@ -1,18 +1,16 @@
-"""Warn when arrays are paired by position although their labels differ.
+"""Refuse arrays that are paired by position, if their names or labels contradict that.
 
 ``matching`` reorders the inputs of an operation by their labels. Functions that cannot do so call these instead.
 """
 
 from __future__ import annotations
 
-import logging
 from typing import Any, NamedTuple
 
+from ...system.errors import ArgumentError
 from ..libraries.sliced import is_frame
 from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
-from .labels import are_positions, are_unindexed, first_unequal_labels, warn_of_incomparable_labels
-
-logger = logging.getLogger("cqsa_arrays")
+from .labels import are_positions, check_levels, check_positions, comparing
 
 
 class Axis(NamedTuple):
@@ -33,28 +31,21 @@ def axes_of(array: Any) -> list[Axis]:
     return [Axis(*pair) for pair in zip(names, labels, strict=True)]
 
 
-def warn_of_other_labels(axis: Axis, partner_axis: Axis, argument: str, partner: str) -> bool:
-    """Warn if an axis of ``argument`` has other labels than the axis of ``partner`` that it is paired with.
+def check_labels(axis: Axis, partner_axis: Axis, argument: str, partner: str, remedy: str = "") -> None:
+    """Raise ArgumentError if the labels of an axis of ``argument`` contradict those of the axis of ``partner``.
 
-    Return whether they differ. Axes without labels, or of different lengths, are not compared.
+    Axes without labels, or of different lengths, are not compared. A ``remedy`` replaces the usual advice.
     """
     if axis.labels is None or partner_axis.labels is None or len(axis.labels) != len(partner_axis.labels):
-        return False
+        return
     if _is_default_index(axis, partner_axis) or _is_default_index(partner_axis, axis):
-        return False
+        return
     try:
-        unequal = first_unequal_labels(axis.labels, partner_axis.labels)
-    except Exception as error:  # labels without an index may be any objects, and long ones are read only now
-        if not (are_unindexed(axis.labels) or are_unindexed(partner_axis.labels)):
-            raise
-        warn_of_incomparable_labels(argument, partner, error)
-        return False
-    if unequal is None:
-        return False
-    found, expected = unequal
-    text = "%s has the labels %s, but %s has %s. They are paired by position. To pair by label, reindex one"
-    logger.warning(text, argument, found, partner, expected)
-    return True
+        with comparing(argument, partner):
+            check_levels(axis.labels, partner_axis.labels, argument, partner)
+            check_positions(axis.labels, partner_axis.labels, argument, partner)
+    except ArgumentError as error:
+        raise error.with_remedy(remedy or error.remedy) from None
 
 
 def _is_default_index(axis: Axis, other: Axis) -> bool:
@@ -62,19 +53,17 @@ def _is_default_index(axis: Axis, other: Axis) -> bool:
     return axis.name is None and other.name is not None and are_positions(axis.labels)
 
 
-def warn_of_other_axes(axes: list[Axis], partner_axes: list[Axis], argument: str, partner: str) -> bool:
-    """Like ``warn_of_other_labels``, for all axes of two arrays, and with at most one warning.
-
-    A dimension that the two have in different places is a difference too.
-    """
+def check_axes(axes: list[Axis], partner_axes: list[Axis], argument: str, partner: str, remedy: str = "") -> None:
+    """Like ``check_labels``, for all axes of two arrays. A dimension in two different places is a contradiction too."""
     if len(axes) != len(partner_axes):
-        return False
+        return
     names = tuple(axis.name for axis in axes)
     partner_names = tuple(axis.name for axis in partner_axes)
     for name, partner_name in zip(names, partner_names, strict=True):
         if name is not None and name != partner_name and name in partner_names and not is_generated(name):
-            text = "%s has the dimensions %s, but %s has %s. They are paired by position"
-            logger.warning(text, argument, names, partner, partner_names)
-            return True
-    pairs = zip(axes, partner_axes, strict=True)
-    return any(warn_of_other_labels(axis, partner_axis, argument, partner) for axis, partner_axis in pairs)
+            remedy = remedy or "Transpose one of the two, or pass its .values to pair them by position."
+            expected = f"the order of {partner}, {partner_names}"
+            sentence = f"it has the dimensions {names}, but {partner} has {partner_names}"
+            raise ArgumentError(argument, f"the dimensions {names}", expected, remedy, sentence=sentence)
+    for axis, partner_axis in zip(axes, partner_axes, strict=True):
+        check_labels(axis, partner_axis, argument, partner, remedy)

@@ -5,7 +5,6 @@ They can be as long as the tokens, so they are only read in slices.
 
 from __future__ import annotations
 
-import logging
 import posixpath
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -15,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.errors import CqsaError
+from ...system.errors import CqsaError, StorageError
 from ..coordinates.file_variables import FileVariable, opened_variable
 from ..coordinates.reading import Coordinates
 from ..coordinates.variable import BLOCK_OBJECTS, ExternalLabelsError, Variable, plain_value
@@ -24,10 +23,12 @@ from ..stored_array import StoredArray
 from .calendar_dates import as_dates
 from .times import GREGORIAN, NOT_A_TIME, TimeUnit, time_unit
 
-logger = logging.getLogger("cqsa_arrays")
-
 # The attribute in which a copy of a MultiIndex keeps the names of its levels.
 LEVELS = "cqsa_levels"
+
+
+class UnreadableLabelsError(StorageError):
+    """The labels of an axis cannot be read."""
 
 
 class StoredLabels(ABC):
@@ -37,7 +38,6 @@ class StoredLabels(ABC):
     dimension: str = ""
     gaps: Sequence[Range] = ()  # the indices that are not compared, such as those without labels
     restarts: Sequence[int] = ()  # the indices at which a numbering begins again
-    is_in_output: bool = False  # whether this package wrote any of them
 
     @abstractmethod
     def __len__(self) -> int:
@@ -51,6 +51,27 @@ class StoredLabels(ABC):
         """Return the name of the part that has this label; "" if the array has no parts."""
         return ""
 
+    @property
+    def reordering_advice(self) -> str:
+        """What to do if these labels contradict others; "" for the same as with labels in memory."""
+        order = f"one order of {self.dimension!r}"
+        return f"Files are not reordered. Pass the variables that xarray opens, or save them in {order}."
+
+
+class UnreadableLabels(StoredLabels):
+    """Labels that cannot be read for a ``reason``. They stop only a call that has others to compare them with."""
+
+    def __init__(self, place: str, length: int, reason: str) -> None:
+        self.place = place
+        self._length = length
+        self._reason = reason
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, part: slice) -> np.ndarray:
+        raise UnreadableLabelsError(self._reason)
+
 
 class VariableLabels(StoredLabels):
     """The labels in a ``variable`` of one axis."""
@@ -59,7 +80,6 @@ class VariableLabels(StoredLabels):
         self._variable = variable
         self.place = variable.place
         self.dimension = variable.name
-        self.is_in_output = variable.is_in_output
         levels = variable.attributes.get(LEVELS)
         self.names = levels if isinstance(levels, list) else []  # as a MultiIndex has them
 
@@ -113,11 +133,14 @@ def _as_durations(times: np.ndarray, step_ns: int, tick: str) -> np.ndarray:
 def labels_of_variable(owner: FileVariable, shape: tuple[int, ...]) -> list[StoredLabels | None]:
     """Return the labels of each axis of ``owner``, which is read with this ``shape``."""
     coordinates = Coordinates(owner, shape)
-    return [labels_of_axis(coordinates, axis) for axis in range(len(shape))]
+    return [labels_of_axis(coordinates, axis, length) for axis, length in enumerate(shape)]
 
 
-def labels_of_axis(coordinates: Coordinates, axis: int) -> StoredLabels | None:
-    """Return the coordinate that has the name of the dimension ``axis``, if there is one."""
+def labels_of_axis(coordinates: Coordinates, axis: int, length: int | None = None) -> StoredLabels | None:
+    """Return the coordinate that has the name of the dimension ``axis``, if there is one.
+
+    One that cannot be read counts only if the ``length`` of the axis is given.
+    """
     if axis >= len(coordinates.dimensions):
         return None
     name, group = coordinates.dimensions[axis]
@@ -126,8 +149,8 @@ def labels_of_axis(coordinates: Coordinates, axis: int) -> StoredLabels | None:
     except ExternalLabelsError:  # a virtual dataset takes the labels of its sources instead
         return None
     except CqsaError as error:
-        logger.warning("the labels %s:%s are ignored, because %s", coordinates.file, posixpath.join(group, name), error)
-        return None
+        place = f"{coordinates.file}:{posixpath.join(group, name)}"
+        return None if length is None else UnreadableLabels(place, length, f"{place} cannot be read, because {error}")
     return VariableLabels(variable) if variable is not None and variable.dimensions == (name,) else None
 
 

@@ -14,7 +14,7 @@ from ...system.wording import Advice, Choice, Phrase
 from ..coordinates.file_variables import file_variable, opened_variable
 from ..coordinates.reading import Coordinates
 from ..layout import LAYOUTS
-from ..metadata.labels import check_positions, first_unequal_labels, position_warning
+from ..metadata.labels import check_positions, first_unequal_labels, position_remark
 from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_in_file, labels_of_axis
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
@@ -217,7 +217,7 @@ def _compare_positions(pieces: Sequence[Piece], argument: str, *, of_features: b
         subject = f"{argument}, part {piece.part.place}"
         different = [other for other in variants if _unequal_labels(piece, other)]
         for other in different:
-            position_warning(_labels_of(piece), _labels_of(other), subject, other.part.place, of_features=of_features)
+            position_remark(_labels_of(piece), _labels_of(other), subject, other.part.place, of_features=of_features)
         if len(different) == len(variants) < MAX_VARIANTS:
             variants.append(piece)
 

@@ -65,7 +65,6 @@ class JoinedCoordinate(StoredLabels):
         self.gaps = tuple(Range(low - span.start, high - span.start) for low, high in between if low < high)
         self.restarts = tuple(self._starts[1:]) if numbering_restarts(pieces) else ()
         self.dimension = pieces[0].labels.dimension
-        self.is_in_output = any(piece.labels.is_in_output for piece in pieces)
 
     def __len__(self) -> int:
         return len(self._span)

@@ -1,4 +1,4 @@
-"""Outputs of version 0.5.0 had no labels, so programs rely on outputs being paired by position."""
+"""The labels of an output count like those of any other file."""
 
 from contextlib import ExitStack
 
@@ -43,30 +43,29 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_labels_in_other_places_give_a_warning(form, caplog):
+def test_labels_in_other_places_are_refused(form):
     plain = series()
-    other = series((3, 4, 0, 1, 2, 9), "dcba")
     with ExitStack() as stack:
-        stored = FORMS[form](other, stack)
-        result = cqsa.attention(plain, stored, plain)
-        np.testing.assert_allclose(result, cqsa.attention(plain.values, other.values, plain.values))
-        assert "k has the labels [d, c, b, a]" in caplog.text
-        assert "v has the labels [0, 1, 2, 3, 4, ...], but k has [3, 4, 0, 1, 2, ...]" in caplog.text
-        np.testing.assert_allclose(cqsa.map_rows(np.add, plain, stored), plain.values + other.values, atol=1e-12)
+        stored = FORMS[form](plain[::-1], stack)
+        with pytest.raises(cqsa.ArgumentError, match=r"v: its labels \[5, 4, 3, 2, 1, ...\].*Files are not reordered"):
+            cqsa.attention(plain, plain, stored)
+        with pytest.raises(cqsa.ArgumentError, match="Files are not reordered"):
+            cqsa.map_rows(np.add, plain, stored)
+        np.testing.assert_allclose(cqsa.attention(plain, plain[::-1], stored), cqsa.attention(plain, plain, plain))
 
 
-def test_files_that_are_no_outputs_are_still_refused():
-    series((3, 4, 0, 1, 2, 9)).to_netcdf("other.nc")
-    with pytest.raises(cqsa.ArgumentError, match="Files are not reordered"):
-        cqsa.attention(series(), series(), "other.nc:/x")
+def test_xarray_matches_an_output():
+    x = series()
+    output(x[::-1], "out.nc")
+    with xarray.open_dataset("out.nc") as file:
+        np.testing.assert_allclose(cqsa.attention(x, x, file["out"]), cqsa.attention(x, x, x))
 
 
-def test_outputs_with_other_columns_are_joined_with_a_warning(caplog):
-    parts = [series(), series(range(6, 12), "dcba")]
-    for number, part in enumerate(parts):
+def test_outputs_with_other_columns_are_not_joined():
+    for number, part in enumerate([series(), series(range(6, 12), "dcba")]):
         output(part, f"part-{number}.h5")
-    np.testing.assert_allclose(cqsa.map_rows(np.positive, "part-*.h5:/out"), np.concatenate(parts))
-    assert "[d, c, b, a]" in caplog.text
+    with pytest.raises(cqsa.ArgumentError, match=r"\[d, c, b, a\]"):
+        cqsa.map_rows(np.positive, "part-*.h5:/out")
 
 
 def test_bandwidths_follow_labelled_keys_beside_an_output():

@@ -1,7 +1,9 @@
 """Named dimensions and labels are matched by name: of xarray, pandas, netCDF and Zarr."""
 
+import pickle
 from contextlib import nullcontext
 from itertools import permutations
+from logging import INFO
 
 import netCDF4
 import numpy as np
@@ -115,18 +117,78 @@ def test_missing_cells_are_nan_or_refused():
 
 
 def test_unrelated_and_shifted_labels_pair_by_position(caplog):
+    caplog.set_level(INFO, "cqsa_arrays")
     k, v = FRAME[:-1].add_prefix("key_"), FRAME[1:]
     assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
     assert "shifted. They are paired by position" in caplog.text
     assert "k has the labels [key_x, key_y, key_dims], but q has [x, y, dims]" in caplog.text
     k, v = FRAME.iloc[[3, 0, 2, 1]], FRAME.iloc[[4, 1, 3, 2]]  # sampled states, and their successors
     assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
+    assert {record.levelno for record in caplog.records} == {INFO}
+
+
+def test_a_transposed_mask_keeps_the_labels_of_its_ids():
+    k = FRAME.set_axis(list("abcdef"))
+    query_ids = pd.Series([0, 0, 1, 1, 2, 2], FRAME.index)
+    key_ids = pd.Series([0, 1, 1, 1, 1, 2], k.index)
+    seen = query_ids.values[:, None] == key_ids.values
+    turned = cqsa.segments(key_ids.iloc[SHUFFLED], query_ids[::-1])
+    for mask in (
+        turned.transposed(),
+        turned.transposed().transposed().transposed(),
+        (~turned).transposed().__invert__(),
+    ):
+        for copy in (mask, pickle.loads(pickle.dumps(mask))):
+            assert_close(cqsa.attention(FRAME, k, k, mask=copy), dense(FRAME, k, k, seen))
+    one_way = cqsa.segments(query_ids.iloc[SHUFFLED], key_ids.set_axis(FRAME.index)[::-1])
+    out = cqsa.attention(FRAME, FRAME, FRAME, mask=one_way | one_way.transposed())
+    assert_close(out, dense(FRAME, FRAME, FRAME, seen | seen.T))
+    symmetric = cqsa.segments(query_ids.iloc[SHUFFLED]).transposed()
+    for keys in (FRAME, FRAME.values):
+        out = cqsa.attention(FRAME, keys, keys, mask=symmetric)
+        assert_close(out, dense(FRAME, FRAME, FRAME, query_ids.values[:, None] == query_ids.values))
+
+
+def test_a_transposed_mask_keeps_the_labels_of_its_array():
+    k = FRAME.set_axis(list("abcdef"))
+    seen = np.tri(N, dtype=bool)
+    turned = pd.DataFrame(seen.T, k.index, FRAME.index).iloc[SHUFFLED, ::-1]
+    mask = (cqsa.window(N, N) & turned).transposed()
+    assert_close(cqsa.attention(FRAME, k, k, mask=mask), dense(FRAME, k, k, seen))
+
+
+@pytest.mark.parametrize("operation", [cqsa.log_sum_exp, cqsa.kernel_matrix])
+def test_bandwidths_need_names_if_the_columns_are_in_two_orders(operation):
+    def result(q, k, bandwidths):
+        found = operation(q, k, score=cqsa.gaussian(bandwidths))
+        return found @ np.ones(N) if operation is cqsa.kernel_matrix else found
+
+    k = FRAME.iloc[:, ::-1]
+    with pytest.raises(cqsa.ArgumentError, match=r"score: the bandwidths have no names.*Series"):
+        result(FRAME, k, [1, 2, 3])
+    assert_close(result(FRAME, k, pd.Series([1, 2, 3], FRAME.columns)), result(FRAME.values, FRAME.values, [1, 2, 3]))
+    assert_close(result(FRAME, k, [2, 2, 2]), result(FRAME.values, FRAME.values, 2))
+
+
+@pytest.mark.parametrize("columns", [["y", "x", "z"], ["y", "dims", "z"]])
+def test_weights_with_a_label_in_another_place_are_refused(columns):
+    weight = pd.DataFrame(normal((2, 3), "f8"), columns=columns)
+    with pytest.raises(cqsa.ArgumentError, match=r"weight: its labels .* do not match those of x.*\.values"):
+        cqsa.linear(FRAME, weight)
+    assert_close(cqsa.linear(FRAME, weight.values), FRAME.values @ weight.values.T)
+
+
+def test_labels_that_are_rounded_and_reversed_are_refused():
+    k = FRAME.set_axis(80 + (np.arange(N) + 0.5) / 7)
+    with pytest.raises(cqsa.ArgumentError, match="v: its labels"):
+        cqsa.attention(k, k, k.set_axis(k.index.values.round(4))[::-1].iloc[:, :2].rename(lambda lat: lat + 1e-6))
 
 
 @pytest.mark.parametrize(
     ("k", "v", "says"),
     [
         (FRAME.drop(1), FRAME.drop(3), r"v: its labels \[0, 1, 2, 4, 5\] do not match those of k, \[0, 2, 3, 4, 5\]"),
+        (FRAME.set_axis(list("abcdef")), FRAME.set_axis(list("uvawxy")), "v: its labels .* do not match those of k"),
         (FRAME.iloc[[0, 0, 1]], FRAME.iloc[[1, 0, 0]], "v: its labels .* do not match those of k"),
         (FRAME.set_axis(["y", "dims", "z"], axis=1), FRAME, "k: its labels .* do not match"),
         (FRAME.assign(y="text"), FRAME, "k: found the column 'y'"),

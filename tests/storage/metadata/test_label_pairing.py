@@ -1,5 +1,7 @@
-"""Functions that pair labelled arrays by position keep doing so, but warn when the labels differ."""
+"""Functions that pair labelled arrays by position refuse labels that contradict that."""
 
+import copy
+import logging
 import pickle
 
 import h5py
@@ -23,9 +25,7 @@ FRAME = X.to_pandas()
 
 DIFFERENT = {
     "reversed": (X, SOUTHWARD),
-    "shifted": (X, X.assign_coords(lat=X["lat"] + 1)),
     "last axis": (X, X.assign_coords(band=list("abcdfe"))),
-    "dates and numbers": (X, X.assign_coords(lat=pd.date_range("2020-01-01", periods=N))),
     "renamed dimension": (X, SOUTHWARD.rename(lat="latitude")),
     "transposed": (X.drop_vars(X.coords), xarray.DataArray(X.values, dims=("band", "lat"))),
     "frames": (FRAME, SOUTHWARD.to_pandas()),
@@ -35,6 +35,11 @@ DIFFERENT = {
     "levels": (FRAME.stack(), SOUTHWARD.to_pandas().stack()),
     "second of a tuple": ((X, X), (X, SOUTHWARD)),
     "both of a tuple": ((X, X), (SOUTHWARD, SOUTHWARD)),
+}
+UNRELATED = {
+    "shifted": (X, X.assign_coords(lat=X["lat"] + 1)),
+    "lagged": (X, X.assign_coords(band=list("bcdefg"))),
+    "dates and numbers": (X, X.assign_coords(lat=pd.date_range("2020-01-01", periods=N))),
 }
 ALIKE = {
     "equal": (X, X.copy()),
@@ -47,16 +52,25 @@ ALIKE = {
 }
 
 
-def warnings_in(caplog):
-    return [message for message in caplog.messages if "paired by position" in message]
+def values_of(result):
+    return tuple(map(values_of, result)) if isinstance(result, tuple) else result.values
 
 
 @pytest.mark.parametrize("case", DIFFERENT)
-def test_compare_warns_once_and_pairs_by_position(case, caplog):
-    for pair in (DIFFERENT[case], DIFFERENT[case][::-1]):
-        caplog.clear()
-        assert cqsa.compare(*pair).passed
-        assert len(warnings_in(caplog)) == 1
+def test_compare_refuses_labels_in_other_places(case):
+    for out, reference in (DIFFERENT[case], DIFFERENT[case][::-1]):
+        with pytest.raises(cqsa.ArgumentError, match=r"out: .*reference.*\.values"):
+            cqsa.compare(out, copy.deepcopy(reference))
+        assert cqsa.compare(values_of(out), copy.deepcopy(reference)).passed
+
+
+@pytest.mark.parametrize("case", UNRELATED)
+def test_compare_only_remarks_on_a_lag_or_on_unrelated_labels(case, caplog):
+    caplog.set_level(logging.INFO, "cqsa_arrays")
+    assert cqsa.compare(*copy.deepcopy(UNRELATED[case][:1]), UNRELATED[case][1]).passed
+    [record] = caplog.records
+    assert record.levelno == logging.INFO
+    assert "paired by position" in record.message
 
 
 @pytest.mark.parametrize("case", ALIKE)
@@ -66,11 +80,12 @@ def test_compare_is_silent_if_no_labels_differ(case, caplog):
     assert not caplog.messages
 
 
-def test_the_warning_shows_where_long_axes_differ(caplog):
+def test_the_remark_shows_where_long_axes_differ(caplog):
+    caplog.set_level(logging.INFO, "cqsa_arrays")
     labels = np.arange(WINDOW + 10)
     series = pd.Series(1.0, labels)
     cqsa.compare(series, pd.Series(1.0, np.where(labels == WINDOW, -1, labels)))
-    [message] = warnings_in(caplog)
+    [message] = caplog.messages
     assert message.startswith(f"out has the labels [..., {WINDOW}, {WINDOW + 1}")
     assert f"reference has [..., -1, {WINDOW + 1}" in message
 
@@ -85,8 +100,8 @@ def test_compare_reads_the_coordinates_of_files(tmp_path, caplog):
             caplog.clear()
             assert cqsa.compare(stored, X).passed
             assert not caplog.messages
-            assert cqsa.compare(stored, SOUTHWARD).passed
-            assert len(warnings_in(caplog)) == 1
+            with pytest.raises(cqsa.ArgumentError, match="out: its labels"):
+                cqsa.compare(stored, SOUTHWARD)
 
 
 HEADS = xarray.DataArray(
@@ -110,17 +125,19 @@ def with_last_axes(values, *lengths):
 
 
 @pytest.mark.parametrize("name", SMALL_ARGUMENTS)
-def test_small_arguments_are_used_by_position_with_a_warning(name, caplog):
+def test_small_arguments_in_another_order_are_refused(name, caplog):
     dimension, keywords_of = SMALL_ARGUMENTS[name]
     operation = cqsa.linear_attention if name == "decay" else cqsa.attention
     values = xarray.DataArray([1, 2], {dimension: HEADS[dimension]})
     expected = operation(HEADS, HEADS, HEADS, **keywords_of(values.values))
     assert operation(HEADS, HEADS, HEADS, **keywords_of(values)).equals(expected)
     assert not caplog.messages
-    keywords = keywords_of(values.assign_coords({dimension: HEADS[dimension].values[::-1]}))
-    assert operation(HEADS, HEADS, HEADS, **keywords).equals(expected)
-    assert len(warnings_in(caplog)) == 1
-    assert operation(HEADS, HEADS, HEADS, **pickle.loads(pickle.dumps(keywords))).equals(expected)
+    keywords = keywords_of(values[::-1])
+    for given in (keywords, pickle.loads(pickle.dumps(keywords))):
+        with pytest.raises(cqsa.ArgumentError, match=r"its labels .* do not match those of q.*reindex"):
+            operation(HEADS, HEADS, HEADS, **given)
+    aligned = values[::-1].reindex({dimension: HEADS[dimension]})
+    assert operation(HEADS, HEADS, HEADS, **keywords_of(aligned)).equals(expected)
 
 
 def test_a_mask_with_labels_can_be_pickled():
@@ -130,19 +147,40 @@ def test_a_mask_with_labels_can_be_pickled():
 
 
 @pytest.mark.parametrize("operation", [cqsa.column_sums, cqsa.attention])
-def test_verify_warns_of_a_result_with_other_labels(operation, caplog):
+def test_verify_refuses_a_result_with_other_labels(operation, caplog):
     arguments = (X, X, X) if operation is cqsa.attention else (X, X)
     result = operation(*arguments)
     assert cqsa.verify(result, operation, *arguments).passed
     assert not caplog.messages
-    assert cqsa.verify(result.assign_coords(lat=SOUTHWARD["lat"]), operation, *arguments).passed
-    assert len(warnings_in(caplog)) == 1
+    mislabelled = result.assign_coords(lat=SOUTHWARD["lat"])
+    with pytest.raises(cqsa.ArgumentError, match=r"the result: its labels .*\.values"):
+        cqsa.verify(mislabelled, operation, *arguments)
+    assert cqsa.verify(mislabelled, operation, *values_of(arguments)).passed
 
 
-def test_a_variable_given_as_out_is_filled_by_position(tmp_path, caplog):
-    for number, stored in enumerate((X, SOUTHWARD, X.T)):
-        stored.to_dataset(name="x").to_netcdf(tmp_path / f"{number}.nc")
-        with netCDF4.Dataset(tmp_path / f"{number}.nc", "a") as file:
+@pytest.mark.parametrize("stored", [SOUTHWARD, X.T], ids=["reversed", "transposed"])
+def test_a_variable_in_another_order_is_refused_as_out(stored, tmp_path):
+    stored.to_dataset(name="x").to_netcdf(tmp_path / "out.nc")
+    with netCDF4.Dataset(tmp_path / "out.nc", "a") as file:
+        with pytest.raises(cqsa.ArgumentError, match=r"out: .*the input.*reindex"):
             cqsa.attention(X, X, X, out=file["x"])
-            np.testing.assert_allclose(file["x"][...], cqsa.attention(X, X, X), atol=1e-12)
-        assert len(warnings_in(caplog)) == number
+        np.testing.assert_array_equal(file["x"][...], stored)
+        x = X.reindex_like(stored).transpose(*stored.dims)
+        cqsa.attention(x, x, x, out=file["x"])
+        np.testing.assert_allclose(file["x"][...], cqsa.attention(x, x, x), atol=1e-12)
+
+
+def test_unreadable_labels_are_refused_only_beside_others(tmp_path):
+    path = str(tmp_path / "x.nc")
+    X.to_dataset(name="x").to_netcdf(path)
+    with h5py.File(path, "a") as file:
+        file["lat"].attrs["scale_factor"] = "broken"
+    name = f"{path}:/x"
+    expected = cqsa.attention(X.values, X.values, X.values)
+    for v in (name, X.values):
+        np.testing.assert_allclose(cqsa.attention(X, name, v), expected)
+    matrix = cqsa.kernel_matrix(name, score=cqsa.gaussian(1))
+    matrix @ X.values
+    for call in (lambda: cqsa.attention(X, name, X), lambda: matrix @ X):
+        with pytest.raises(cqsa.ArgumentError, match=r"v: its labels cannot be compared.*lat cannot be read.*\.values"):
+            call()

@@ -1,4 +1,4 @@
-"""Coordinates of xarray without a pandas index are labels too, but never stop a call."""
+"""Coordinates of xarray without a pandas index are labels too."""
 
 import dask.array
 import h5py
@@ -18,7 +18,6 @@ DIMS = ("head", "time", "feature")
 INDEXED = xr.DataArray(X, {name: 10 * np.arange(N) for name in DIMS}, DIMS)
 PLAIN = INDEXED.drop_indexes(DIMS)
 EXPECTED = cqsa.attention(X, X, X)
-BY_POSITION = "They are paired by position"
 
 
 @pytest.fixture(autouse=True)
@@ -86,98 +85,95 @@ UNMATCHED = {
 
 
 @pytest.mark.parametrize("arrays", UNMATCHED.values(), ids=UNMATCHED)
-def test_labels_that_cannot_be_matched_warn(arrays, caplog):
-    assert_close(cqsa.attention(*arrays).values, cqsa.attention(*map(np.asarray, arrays)))
-    assert BY_POSITION in caplog.text
+def test_labels_that_cannot_be_matched_are_refused(arrays):
+    with pytest.raises(cqsa.ArgumentError, match=r"^v: "):
+        cqsa.attention(*arrays)
 
 
-def test_a_file_beside_other_labels_warns(caplog):
+def test_a_file_beside_other_labels_is_refused():
     flipped(INDEXED, "time").to_dataset(name="v").to_netcdf("v.nc")
-    assert_close(cqsa.attention(PLAIN, PLAIN, "v.nc:/v").values, cqsa.attention(X, X, X[:, ::-1]))
-    assert BY_POSITION in caplog.text
+    with pytest.raises(cqsa.ArgumentError, match="variables that xarray opens"):
+        cqsa.attention(PLAIN, PLAIN, "v.nc:/v")
+    with xr.open_dataarray("v.nc") as v:
+        assert_close(cqsa.attention(PLAIN, PLAIN, v).values, EXPECTED)
 
 
-def test_patches_with_other_labels_warn(caplog):
-    cqsa.attention(*(cqsa.patches(array, 1) for array in (PLAIN[0], PLAIN[0], flipped(PLAIN[0], "time"))))
-    assert BY_POSITION in caplog.text
+def test_patches_with_other_labels_are_refused():
+    with pytest.raises(cqsa.ArgumentError, match="v: its labels"):
+        cqsa.attention(*(cqsa.patches(array, 1) for array in (PLAIN[0], PLAIN[0], flipped(PLAIN[0], "time"))))
 
 
-def test_a_job_keeps_the_order_in_which_earlier_releases_hashed_its_inputs(caplog):
+def test_a_job_matches_them():
     out = cqsa.attention(PLAIN, PLAIN, flipped(PLAIN, "time"), out="out.h5", options=cqsa.Options(durable=True))
-    assert_close(out[...], cqsa.attention(X, X, X[:, ::-1]))
-    assert BY_POSITION in caplog.text
-    assert "set_xindex" in caplog.text
+    assert_close(out[...], EXPECTED)
     assert cqsa.verify(out, PLAIN, PLAIN, flipped(PLAIN, "time"), options=cqsa.Options(durable=True)).passed
 
 
-def test_gradients_in_a_file_keep_the_order_of_their_inputs(caplog):
-    gradients = cqsa.attention_backward(PLAIN, PLAIN, flipped(PLAIN, "time"), X, out="out.h5")
-    for gradient, expected in zip(gradients, cqsa.attention_backward(X, X, X[:, ::-1], X), strict=True):
-        assert_close(gradient[...], expected)
-    assert BY_POSITION in caplog.text
-    assert cqsa.verify(gradients, cqsa.attention_backward, PLAIN, PLAIN, flipped(PLAIN, "time"), X).passed
-
-
-def test_verify_keeps_that_order_for_any_output_on_disk():
-    arguments = PLAIN, PLAIN, flipped(PLAIN, "time"), X
+def test_gradients_on_disk_need_one_order():
+    v = flipped(PLAIN, "time")
     with h5py.File("own.h5", "w") as file:
         datasets = tuple(file.create_dataset(name, X.shape, X.dtype) for name in "qkv")
-        gradients = cqsa.attention_backward(*arguments, out=datasets)
-        assert cqsa.verify(gradients, cqsa.attention_backward, *arguments).passed
-        loaded = tuple(dataset[...] for dataset in datasets)
-        assert cqsa.verify(loaded, cqsa.attention_backward, *arguments, out=datasets).passed
+        for out in ("out.h5", datasets):
+            with pytest.raises(cqsa.ArgumentError, match="another order"):
+                cqsa.attention_backward(PLAIN, PLAIN, v, X, out=out)
+    gradients = cqsa.attention_backward(PLAIN, PLAIN, v.set_xindex("time").reindex(time=INDEXED.time), X, out="out.h5")
+    for gradient, expected in zip(gradients, cqsa.attention_backward(X, X, X, X), strict=True):
+        assert_close(gradient[...], expected)
 
 
-def test_a_long_coordinate_that_cannot_be_read_warns(caplog):
+def long_array(labels):
+    coordinates = xr.Coordinates({"time": ("time", labels)}, indexes={})
+    return xr.DataArray(np.ones((len(labels), 1)), coordinates, ("time", "feature"))
+
+
+def test_a_long_coordinate_that_cannot_be_read_is_refused_beside_another():
     def unreadable(labels):
         raise OSError("the file is gone")
 
-    tokens = 2**20 + 1
-    labels = dask.array.arange(tokens, chunks=2**15).map_blocks(unreadable, meta=np.array((), int))
-    k = xr.DataArray(np.ones((tokens, 1)), xr.Coordinates({"time": ("time", labels)}, indexes={}), ("time", "feature"))
-    assert_close(cqsa.attention(np.ones((2, 1)), k, flipped(k, "time")), np.ones((2, 1)))
-    assert "the file is gone" in caplog.text
-    assert cqsa.compare(k, flipped(k, "time")).passed
+    k = long_array(dask.array.arange(2**20 + 1, chunks=2**15).map_blocks(unreadable, meta=np.array((), int)))
+    with pytest.raises(cqsa.ArgumentError, match=r"the file is gone.*\.values"):
+        cqsa.attention(np.ones((2, 1)), k, flipped(k, "time"))
+    for v in (k, k.values):
+        assert_close(cqsa.attention(np.ones((2, 1)), k, v), np.ones((2, 1)))
 
 
-def test_ids_stay_with_keys_that_are_not_reordered():
-    ids = np.random.default_rng(0).integers(0, 2, (N, N))
-    q = PLAIN.rename(head="batch").expand_dims("head", 1)
-    k = flipped(q, "batch")
-    labelled_ids = k.isel(head=0, feature=0, drop=True).copy(data=ids)
-    out = cqsa.attention(q, k, q.values, mask=cqsa.segments(ids * 0, labelled_ids))
-    assert_close(out.values, cqsa.attention(q.values, k.values, q.values, mask=cqsa.segments(ids * 0, ids)))
-
-
-def test_only_the_ends_of_a_long_coordinate_are_read(caplog):
-    tokens = 2**20 + 1
+def test_a_long_coordinate_is_compared_in_full_unless_it_is_shared():
     computed = []
 
     def counted(labels):
         computed.append(len(labels))
         return labels
 
-    labels = dask.array.arange(tokens, chunks=2**15).map_blocks(counted, meta=np.array((), int))
-    k = xr.DataArray(np.ones((tokens, 1)), xr.Coordinates({"time": ("time", labels)}, indexes={}), ("time", "feature"))
-    cqsa.attention(np.ones((2, 1)), k, k)
-    assert (computed, caplog.messages) == ([], [])
-    cqsa.attention(np.ones((2, 1)), k, flipped(k, "time"))
-    assert BY_POSITION in caplog.text
-    assert sum(computed) < tokens / 2
+    labels = np.arange(2**20 + 1)
+    k = long_array(dask.array.from_array(labels, chunks=2**16).map_blocks(counted, meta=np.array((), int)))
+    q = np.ones((2, 1))
+    cqsa.attention(q, k, k)
+    assert not computed
+    cqsa.attention(q, k, long_array(labels))
+    assert sum(computed) == len(labels)
+    swapped = labels.copy()
+    swapped[[300_000, 700_000]] = 700_000, 300_000
+    v = long_array(swapped).copy(data=swapped[:, None] * 1.0)
+    with pytest.raises(cqsa.ArgumentError, match=r"set_xindex\('time'\)"):
+        cqsa.attention(q, k, v)
+    bias = np.where(labels == 300_000, 0, -np.inf)
+    assert_close(cqsa.attention(q, long_array(labels).set_xindex("time"), v.set_xindex("time"), bias=bias), 300_000 * q)
 
 
-def test_labels_of_types_that_cannot_be_compared_warn(caplog):
+def test_labels_of_types_that_cannot_be_compared_are_refused():
     k = with_labels("time", np.arange(N).astype("M8[ns]"))
     v = with_labels("time", (np.arange(N) + 2**40).astype("M8[s]"))
-    assert_close(cqsa.attention(X, k, v), EXPECTED)
-    assert BY_POSITION in caplog.text
+    with pytest.raises(cqsa.ArgumentError, match=r"cannot be compared.*\.values"):
+        cqsa.attention(X, k, v)
+    assert_close(cqsa.attention(X, k, v.values), EXPECTED)
 
 
-def test_labels_that_cannot_be_compared_are_ignored(caplog):
+def test_labels_that_cannot_be_hashed_must_be_equal():
     labels = np.array([{i} for i in range(N)])
     k = xr.DataArray(X, xr.Coordinates({"time": ("time", labels)}, indexes={}), DIMS)
-    assert_close(cqsa.attention(X, k, flipped(k, "time")), cqsa.attention(X, X, X[:, ::-1]))
-    assert "the labels of 'time' are ignored" in caplog.text
+    assert_close(cqsa.attention(X, k, k.copy()), EXPECTED)
+    with pytest.raises(cqsa.ArgumentError, match="cannot be compared"):
+        cqsa.attention(X, k, flipped(k, "time"))
 
 
 class OtherIndex(xr.Index):
