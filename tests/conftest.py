@@ -3,6 +3,7 @@
 import ctypes
 import gc
 import importlib
+import logging
 import os
 import re
 import signal
@@ -151,6 +152,17 @@ def nothing_measured(tmp_path_factory):
     (home / ".cache" / "cqsa_arrays").touch()  # a file, so that nothing can be stored in it
     os.environ.update(PYTHONUSERBASE=site.getuserbase(), HOME=str(home), USERPROFILE=str(home))
     os.environ.pop("XDG_CACHE_HOME", None)
+
+
+@pytest.fixture(autouse=True)
+def restored_logger():
+    """A command that runs in this process logs at INFO from then on, and later tests would see its remarks."""
+    logger = logging.getLogger("cqsa_arrays")
+    handlers = logger.handlers[:]
+    level = logger.level
+    yield
+    logger.handlers[:] = handlers
+    logger.setLevel(level)
 
 
 @pytest.fixture(scope="module", autouse=True)
