@@ -65,8 +65,8 @@ def with_files_opened(request: Request) -> Request:
             raise not_in_a_file(spec.name, type_phrase(array))
         if array is not None:  # only attention_backward takes these from the caller
             raise not_in_a_file("forward", "statistics in memory", "Pass the file that attention has written.")
-    # A mask loses its recipe when its arrays are replaced. As in any job, coordinates without an index reorder nothing.
-    request = with_matched_parameters(request.with_state(reorders_unindexed=False))
+    # A mask loses its recipe when its arrays are replaced.
+    request = with_matched_parameters(request)
     return _with_changed_pairs(request, open_array)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -17,7 +16,7 @@ from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.options import Options, option_advice, torch_advice
 from ..calls.passes import planned_passes
-from ..calls.prepare import Job, checked_request, needs_given_order, prepared, wait_for_inputs
+from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
 from ..calls.result_labels import check_result_labels
 from ..calls.run import run_call
@@ -31,7 +30,6 @@ from ..storage.grids.patches import Patches
 from ..storage.libraries.dask_arrays import loaded
 from ..storage.libraries.sliced import NETCDF_LOCK, LazyArray, element_type, read_slice
 from ..storage.opening.adapters import check_open
-from ..storage.writing.targets import is_on_disk
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from ..system.units import counted
@@ -109,7 +107,6 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
         sentence = f"{getattr(function, '__name__', function)} is not one of the operations, such as cqsa.top_k"
         remedy = "To compare two arrays, use cqsa.compare."
         raise ArgumentError("arguments", found, "an operation, such as cqsa.top_k", remedy, sentence=sentence)
-    was_on_disk = _was_on_disk(result, keywords.get("out"))
     keywords = {name: value for name, value in keywords.items() if name not in ("out", "forward")}
     try:
         signature(function).bind(*arguments, **keywords)
@@ -117,20 +114,9 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
         raise _arguments_error(function, error, keywords) from None
     request = function.request(*arguments, **keywords)
     if isinstance(request.options, Options):  # anything else is refused when the request is checked
-        if needs_given_order(request, is_on_disk=was_on_disk):
-            request = request.with_state(reorders_unindexed=False)
         options = replace(request.options, durable=False, restart=False, max_time=None, trace=None)
         request = replace(request, options=options)
     return request
-
-
-def _was_on_disk(result: Any, out: Any) -> bool:
-    """Whether the call wrote its ``result`` to a disk, as far as it or the argument ``out`` shows."""
-    for given in (result, out):
-        arrays = given if isinstance(given, tuple) else (given,)
-        if any(isinstance(array, (str, os.PathLike, DiskArray)) or is_on_disk(array) for array in arrays):
-            return True
-    return False
 
 
 def _arguments_error(function: Any, error: TypeError, keywords: Collection[str]) -> ArgumentError:

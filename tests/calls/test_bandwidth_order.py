@@ -1,5 +1,7 @@
 """Bandwidths without names follow the columns of q, which matters if k has its columns in another order."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -13,6 +15,7 @@ Q = K + 0.1
 TURNED = Q[list("zxy")]
 V = RANDOM.normal(size=(40, 1))
 WIDTHS = [0.5, 5.0, 50.0]
+FORWARD = cqsa.statistics(Q.values, K.values, V, score=cqsa.gaussian(WIDTHS))
 OPERATIONS = {
     "attention": lambda q, k, **named: cqsa.attention(q, k, V, **named),
     "job": lambda q, k, **named: cqsa.attention(
@@ -24,14 +27,14 @@ OPERATIONS = {
     "column_sums": cqsa.column_sums,
     "attention_backward": lambda q, k, **named: cqsa.attention_backward(q, k, V, V, **named)[2],
     "forward": lambda q, k, **named: cqsa.attention_backward(
-        q, k, V, V, forward=cqsa.statistics(q.values, k[q.columns].values, V, score=cqsa.gaussian(9.0)), **named
+        q, k, V, V, forward=cqsa.BlockStatistics(FORWARD.acc, FORWARD.m, FORWARD.l), **named
     )[2],
     "kernel_matrix": lambda q, k, **named: cqsa.kernel_matrix(q, k, **named) @ V,
 }
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_a_call_warns_once_and_is_quiet_after_either_advice(name, caplog, tmp_path, monkeypatch):
+def test_a_call_is_refused_and_right_after_either_advice(name, caplog, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def call(q, k, bandwidth):
@@ -39,14 +42,12 @@ def test_a_call_warns_once_and_is_quiet_after_either_advice(name, caplog, tmp_pa
 
     expected = call(Q, K, WIDTHS)
     np.testing.assert_allclose(call(TURNED, K, pd.Series(WIDTHS, K.columns)), expected, rtol=1e-9, atol=1e-12)
-    by_query_order = call(TURNED, K[TURNED.columns], WIDTHS)
+    np.testing.assert_allclose(call(TURNED[K.columns], K, WIDTHS), expected, rtol=1e-9, atol=1e-12)
     assert not caplog.messages
 
-    np.testing.assert_allclose(call(TURNED, K, WIDTHS), by_query_order, rtol=1e-9, atol=1e-12)
-    [message] = caplog.messages
     queries, keys = "xy" if name == "kernel_matrix" else "qk"
-    assert message.startswith(f"{keys} has its columns in another order than {queries}.")
-    assert "Series" in message
+    with pytest.raises(cqsa.ArgumentError, match=f"{keys} has its columns in another order than {queries}.*Series"):
+        call(TURNED, K, WIDTHS)
 
 
 @pytest.mark.parametrize("bandwidth", [2.0, [2.0], [2.0, 2.0, 2.0]])
@@ -57,15 +58,15 @@ def test_equal_bandwidths_need_no_order(bandwidth, caplog):
 
 @pytest.mark.parametrize("kind", ["memory", "dask", "integers"])
 @pytest.mark.parametrize("has_labels", [False, True])
-def test_a_data_array_of_bandwidths_needs_labels(kind, has_labels, caplog):
+def test_a_data_array_of_bandwidths_needs_labels(kind, has_labels):
     q, k = (xarray.DataArray(points, dims=("point", "axis")) for points in (TURNED, K))
     k = {"memory": k, "dask": k.chunk(point=7), "integers": k.astype(int)}[kind]
     bandwidth = xarray.DataArray(WIDTHS, {"axis": K.columns} if has_labels else {}, "axis")
-    cqsa.log_sum_exp(q, k, score=cqsa.laplacian(bandwidth))
-    assert caplog.text.count("the bandwidths have no names") == (not has_labels)
+    with nullcontext() if has_labels else pytest.raises(cqsa.ArgumentError, match="the bandwidths have no names"):
+        cqsa.log_sum_exp(q, k, score=cqsa.laplacian(bandwidth))
 
 
-def test_reordered_rows_or_heads_are_no_reason_to_warn(caplog):
+def test_reordered_rows_or_heads_are_no_reason_to_refuse(caplog):
     x = xarray.DataArray(np.stack([Q, K]), {"head": [1, 2], "axis": K.columns}, ("head", "point", "axis"))
     cqsa.log_sum_exp(x, x[::-1], score=cqsa.gaussian(WIDTHS))
     cqsa.attention(Q, K, K[::-1], score=cqsa.gaussian(WIDTHS))

@@ -19,7 +19,7 @@ from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_i
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
 from .categories import joined_codes
-from .coordinates import JoinedCoordinate, Piece, joined_coordinate, pieces_by_axis
+from .coordinates import AxisPieces, JoinedCoordinate, Piece, joined_coordinate, pieces_by_axis
 from .joining import layout_advice
 
 logger = logging.getLogger("cqsa_arrays")
@@ -49,7 +49,7 @@ class PartLabels:
 
     def __init__(self, locking: Locking, checked_axes: Sequence[int] = ()) -> None:
         self._locking = locking
-        self._pieces: dict[int, list[list[Piece]]] = {}
+        self._pieces: dict[int, AxisPieces] = {}
         # The token axes that have passed, each with whether a layout had chosen it.
         self._checked = {(axis, is_given) for axis in checked_axes for is_given in (False, True)}
 
@@ -57,7 +57,9 @@ class PartLabels:
         """Return the labels of each axis as it is stored. Those of a virtual dataset precede those of its sources."""
         stored = array.as_stored
         own = [None] * len(stored.shape) if array.kind == JOINED else labels_in_file(stored, self._locking)
-        axes = zip(own, self._pieces_of(array), stored.shape, strict=True)
+        found = self._pieces_of(array)
+        own = [found.unreadable.get(axis) if labels is None else labels for axis, labels in enumerate(own)]
+        axes = zip(own, found.pieces, stored.shape, strict=True)
         return [joined_coordinate(pieces, length) if labels is None else labels for labels, pieces, length in axes]
 
     def check(self, array: StoredArray, argument: str) -> None:
@@ -77,11 +79,11 @@ class PartLabels:
         for part in array.parts:
             if part.has_parts:
                 PartLabels(self._locking).check(part, argument)
-        _check_labels(array, self._pieces_of(array), argument, self._locking)
+        _check_labels(array, self._pieces_of(array).pieces, argument, self._locking)
         joined_codes(array, argument, self._locking)  # raises if their categories contradict each other
         self._checked.add(choice)
 
-    def _pieces_of(self, array: StoredArray) -> list[list[Piece]]:
+    def _pieces_of(self, array: StoredArray) -> AxisPieces:
         if array.token_axis not in self._pieces:
             self._pieces[array.token_axis] = pieces_by_axis(array, self._locking)
         return self._pieces[array.token_axis]

@@ -15,7 +15,7 @@ from ...scoring.ranges import Range
 from ..coordinates.file_variables import opened_variable
 from ..coordinates.reading import Coordinates
 from ..metadata.labels import WINDOW, concatenated
-from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_of_axis
+from ..metadata.stored_labels import StoredLabels, UnreadableLabels, identifiers_of_axis, labels_of_axis
 from ..opening.inspection import Locking
 from ..stored_array import StoredArray
 from .joining import placements_of
@@ -104,11 +104,19 @@ def joined_coordinate(pieces: Sequence[Piece], length: int) -> JoinedCoordinate 
     return JoinedCoordinate(ordered, Range(0, length))
 
 
-def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
+class AxisPieces(NamedTuple):
+    """The labelled ``pieces`` of each axis, and by axis the labels that are ``unreadable`` in some part."""
+
+    pieces: list[list[Piece]]
+    unreadable: dict[int, StoredLabels]
+
+
+def pieces_by_axis(array: StoredArray, locking: Locking) -> AxisPieces:
     """Return the labelled pieces of each axis of ``array`` as it is stored. Opens each part that names its axes."""
     pieces: list[list[Piece]] = [[] for _ in array.shape]
+    unreadable: dict[int, StoredLabels] = {}
     if not any(part.dimensions for part in array.parts):
-        return pieces
+        return AxisPieces(pieces, unreadable)
     for placement in placements_of(array):
         part = array.parts[placement.part]
         if not part.dimensions:
@@ -117,7 +125,10 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
         with opened_variable(part, locking) as variable:  # the summaries are read while the file is open
             coordinates = Coordinates(variable, part.shape)
             for axis, part_axis in placement.paired_axes():
-                labels = labels_of_axis(coordinates, part_axis)
+                labels = labels_of_axis(coordinates, part_axis, array.as_stored.shape[axis])
+                if isinstance(labels, UnreadableLabels):
+                    unreadable[axis] = labels
+                    continue
                 is_auxiliary = labels is None and axis != array.token_axis
                 if is_auxiliary:
                     labels = identifiers_of_axis(coordinates, part_axis)
@@ -128,7 +139,7 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
                     in_whole = Range(target.start, target.stop)
                     summary = _summary(labels, in_part)
                     pieces[axis].append(Piece(part, in_part, in_whole, labels, summary, is_auxiliary))
-    return pieces
+    return AxisPieces(pieces, unreadable)
 
 
 def _summary(coordinate: StoredLabels, origin: Range) -> Summary:

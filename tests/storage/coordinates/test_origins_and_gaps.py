@@ -59,6 +59,7 @@ def test_origins_that_cannot_be_converted_are_not_joined(units, caplog):
 def test_labels_and_distances_count_from_the_origin(word, caplog):
     write("a.nc", [0, 24, 48], f"hours{word}2024-05-01")
     write("b.nc", [0, 24, 48], f"hours{word}2024-05-02")
+    caplog.set_level("INFO", "cqsa_arrays")
     cqsa.plan("a.nc:/x", "a.nc:/x", "b.nc:/x")
     assert "the labels of v are those of k, shifted" in caplog.text
     with pytest.raises(cqsa.ArgumentError, match="Count both from one origin"):

@@ -170,6 +170,19 @@ def test_a_variable_in_another_order_is_refused_as_out(stored, tmp_path):
         np.testing.assert_allclose(file["x"][...], cqsa.attention(x, x, x), atol=1e-12)
 
 
+def test_unreadable_labels_of_a_part_are_refused_only_beside_others(tmp_path):
+    X[:2].to_dataset(name="x").to_netcdf(tmp_path / "x-1.nc")
+    X[2:].to_dataset(name="x").to_netcdf(tmp_path / "x-2.nc")
+    with h5py.File(tmp_path / "x-2.nc", "a") as file:
+        file["lat"].attrs["scale_factor"] = "broken"
+    name = f"{tmp_path}/x-*.nc:/x"
+    expected = cqsa.attention(X.values, X.values, X.values)
+    for v in (name, X.values):
+        np.testing.assert_allclose(cqsa.attention(X, name, v), expected)
+    with pytest.raises(cqsa.ArgumentError, match=r"v: its labels cannot be compared.*x-2.nc:/lat cannot be read"):
+        cqsa.attention(X, name, X)
+
+
 def test_unreadable_labels_are_refused_only_beside_others(tmp_path):
     path = str(tmp_path / "x.nc")
     X.to_dataset(name="x").to_netcdf(path)

@@ -142,6 +142,7 @@ def test_missing_times_in_other_places_do_not_contradict_each_other(caplog):
         labels = times.copy()
         labels[gaps] = "NaT"
         xarray.DataArray(X, {"time": labels}, ("time", "d"), "x").to_netcdf(f"{name}.nc", engine="h5netcdf")
+    caplog.set_level("INFO", "cqsa_arrays")
     cqsa.plan(X, "k.nc:/x", "v.nc:/x")
     assert "NaT" in caplog.text
     assert "shifted" not in caplog.text

@@ -190,7 +190,7 @@ def test_an_unpickled_array_is_refused_like_its_original():
         pickle.loads(sent)[:2]
 
 
-def test_labels_that_need_a_missing_filter_are_ignored_with_a_warning(caplog):
+def test_labels_that_need_a_missing_filter_are_refused_only_beside_others():
     pattern = save(cut(X, 8, 16))
     with h5py.File("part-1.nc", "w") as file:
         values = file.create_dataset("x", data=VALUES[8:16])
@@ -201,8 +201,9 @@ def test_labels_that_need_a_missing_filter_are_ignored_with_a_warning(caplog):
             scale.make_scale(scale.name[1:])
             axis.attach_scale(scale)
     assert np.array_equal(cqsa.open(pattern)[...], VALUES)
-    assert "part-1.nc:/time are ignored" in caplog.text
-    assert cqsa.compare(cqsa.open("part-1.nc:/x"), X[8:16]).passed
+    with pytest.raises(ArgumentError, match=r"part-1\.nc:/time cannot be read.*\.values"):
+        cqsa.compare(cqsa.open("part-1.nc:/x"), X[8:16])
+    assert cqsa.compare(cqsa.open("part-1.nc:/x"), X[8:16].values).passed
 
 
 @pytest.mark.parametrize("function", [cqsa.log_sum_exp, cqsa.column_sums], ids=["one pass", "two passes"])
