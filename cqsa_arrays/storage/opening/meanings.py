@@ -8,6 +8,7 @@ from typing import Any
 
 from ...scoring.meanings import Codes, Meaning
 from ...system.errors import ArgumentError
+from ...system.library_internals import dask_prototype
 from ..coordinates.file_variables import FileVariable, file_variable, opened_variable
 from ..disk_array import DiskArray
 from ..libraries.views import viewed_dataset
@@ -67,6 +68,8 @@ def _array_named(name: str, values: Any, argument: str) -> DiskArray | FileVaria
         with suppress(ArgumentError):  # its reader explains better what is wrong with it
             return Opener(argument=argument).array(parse_reference(reference))
         return None
+    if library_of(values) == "dask" and getattr(values, "ndim", None) == 1:
+        values = dask_prototype(values)
     dataset = viewed_dataset(values)
     array = values if dataset is None else dataset
     if library_of(array) not in ("h5py", "zarr") or not str(getattr(array, "name", "")).endswith(f"/{name}"):

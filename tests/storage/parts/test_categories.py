@@ -5,6 +5,7 @@ import shutil
 from contextlib import nullcontext
 
 import anndata
+import dask.array
 import h5py
 import numpy as np
 import pandas
@@ -229,6 +230,14 @@ def test_tables_of_unlike_codes_are_refused_with_advice_that_works():
         with h5py.File(path) as file:
             codes.append(anndata.io.read_elem(file["obs/donor"]).set_categories(["a", "b", "c"]).codes)
     assert_close(attend_to_equal(*codes), by_names(["a", "c"], ["a", "b", "c"]))
+
+
+def test_codes_that_dask_has_opened_keep_their_categories():
+    write("s1.h5ad", ["a", "b"])
+    write("s2.h5ad", ["b", "a"])
+    with h5py.File("s1.h5ad") as first, h5py.File("s2.h5ad") as second:
+        mask = cqsa.segments(*(dask.array.from_array(file["obs/donor/codes"]) for file in (first, second)))
+    assert_close(cqsa.attention(X[:20], X[20:], X[20:], mask=mask), by_names(["a", "b"], ["b", "a"]))
 
 
 def write_ages(path, ages):

@@ -161,12 +161,16 @@ def test_a_name_that_no_part_has_lists_those_that_are_present():
         cqsa.open(save_parts(X, (10, 14)).replace("/x", "/y"))
 
 
-def test_a_conversion_names_an_array_that_only_later_parts_have(capsys, caplog):
+def test_a_conversion_names_an_array_that_only_later_parts_have(capsys):
     for number, names in enumerate(("qk", "qkv")):
         with h5py.File(f"part-{number}.h5", "w") as file:
             file.update(dict.fromkeys(names, X))
-    assert run_without_trial(capsys, "convert", "part-*.h5", "-o", "all.h5").code == 0
-    assert "/v of" in caplog.text
+    refused = run_without_trial(capsys, "convert", "part-*.h5", "-o", "all.h5")
+    assert refused.code == 2
+    assert "has /v, but the first part lacks it" in refused.err
+    advised = ["--q", "part-*.h5:/q", "--k", "part-*.h5:/k"]
+    assert run_without_trial(capsys, "convert", *advised, "-o", "all.h5").code == 0
+    assert np.array_equal(cqsa.open("all.h5").k[...], np.concatenate([X, X]))
 
 
 def test_a_name_that_the_shell_has_expanded_is_not_dropped(capsys):
