@@ -248,8 +248,8 @@ def dask_task_parts(array: Any) -> Iterator[Any]:
             constants = [argument for argument, index in layer.indices if index is None]
             yield from _parts_of([_task_of_all_chunks(layer), constants])
         elif layer.is_materialized():
-            keys = {_name_of(key): key for key in layer}
-            yield from _parts_of([layer[key] for key in keys.values()])
+            tasks = {(_name_of(key), type(task)): task for key, task in layer.items()}  # an alias may have its name
+            yield from _parts_of(list(tasks.values()))
 
 
 def _parts_of(task: Any) -> Iterator[Any]:

@@ -9,7 +9,7 @@ import logging
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 import numpy as np
@@ -63,16 +63,20 @@ def _cause_of_change(lazy: Any) -> str | None:
 def _may_draw(parts: Iterable[Any]) -> bool:
     """Whether these functions and constants of tasks mention random numbers. A seed may still make them repeat."""
     waiting = list(parts)
-    seen = set()
+    seen: dict[int, Any] = {}  # it keeps them alive, so that no id is used again
     while waiting:
         part = waiting.pop()
         if _is_generator(part):
             return True
-        if not isinstance(part, FunctionType) or part in seen:
+        if id(part) in seen or not callable(part):
             continue
-        seen.add(part)
+        seen[id(part)] = part
         waiting += _held_by(part)
+        if not isinstance(part, FunctionType):
+            continue
         if str(part.__module__).partition(".")[0] in _SEEDED_LIBRARIES:
+            if part.__name__ == "sample":  # of pandas, whose seed is optional
+                return True
             continue
         names = list(_names_in(part.__code__))
         if any(map(_DRAWING_NAME.search, names)):
@@ -87,11 +91,18 @@ def _is_generator(value: Any) -> bool:
     return kind.__name__ in ("Generator", "Random", "RandomState")
 
 
-def _held_by(function: FunctionType) -> Iterator[Any]:
-    yield from function.__defaults__ or ()
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # the variable has no value yet
-            yield cell.cell_contents
+def _held_by(function: Any) -> Iterator[Any]:
+    """Yield the values and functions inside a function, a method or a callable object."""
+    if isinstance(function, FunctionType):
+        yield from function.__defaults__ or ()
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # the variable has no value yet
+                yield cell.cell_contents
+    elif isinstance(function, MethodType):
+        yield function.__func__
+        yield from getattr(function.__self__, "__dict__", {}).values()
+    elif isinstance(type(function).__call__, FunctionType):
+        yield MethodType(type(function).__call__, function)
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

@@ -94,6 +94,14 @@ def with_seeded_noise(block, block_id=None):
     return block + np.random.default_rng(block_id).normal(size=block.shape)
 
 
+class Mixer:
+    def __init__(self):
+        self.source = np.random.default_rng(0)
+
+    def __call__(self, block):
+        return self.source.permutation(block)
+
+
 def mapped(function, *arguments):
     return lazy().map_blocks(function, *arguments, meta=X[:0])
 
@@ -106,6 +114,9 @@ CHANGING = {
     "inner function": lambda: mapped(lambda block: with_noise(block) + 1),
     "argument": lambda: mapped(lambda block, source: source.permutation(block), GENERATOR),
     "method": lambda: mapped(partial(GENERATOR.permutation, axis=0)),
+    "object": lambda: mapped(Mixer()),
+    "method of an object": lambda: mapped(Mixer().__call__),
+    "pandas": lambda: da.from_delayed(dask.delayed(pd.DataFrame(X).sample)(frac=1).to_numpy(), X.shape, float),
     "delayed": lambda: da.from_delayed(dask.delayed(with_noise)(X), X.shape, float),
 }
 REPEATING = {
@@ -176,6 +187,13 @@ def test_so_is_one_that_the_workers_of_a_cluster_shuffle(tables):
     with local_client(processes=False):
         assert_refused_until_persisted(merged(tables))
         assert_refused_until_persisted(merged(tables).persist().shuffle("k"))
+
+
+def test_draws_in_the_partitions_of_a_table_are_refused_unless_they_repeat(tables):
+    table = merged(tables).persist()
+    with pytest.raises(cqsa.ArgumentError, match="random draws"):
+        assert_columns_are_paired(table.map_partitions(lambda part: part.sample(frac=1)))
+    assert_columns_are_paired(table.sample(frac=1))
 
 
 def test_a_shuffle_by_tasks_keeps_its_order(tables):
