@@ -35,17 +35,32 @@ def check_stored_values(checked: Pass, shown_names: Mapping[str, str] | None = N
             continue
         shown_name = shown_names[name] if shown_names else name
         argument = "mask" if name in MASKS else shown_name
-        refuse_hidden_zeros(array, argument)
+        _refuse_hidden_zeros(array, argument)
         refuse_missing_entries(array, argument)
         if name in MASKS:
             continue
-        types = _unapplied_types(checked, name, array)
+        source = checked.inputs[name]
+        dtype = source.innermost.dtype
+        if isinstance(array, (str, os.PathLike)) and dtype.kind in "iu":
+            array = named_array(array, name, unconverted(source).layout, checked.request.options)
+        types = _unapplied_types(array, dtype, name)
         refuse_lost_sign(types, shown_name)
         if name == "bias" and "q" in named:  # the bias of a layer is always added
             refuse_added_booleans(types)
 
 
-def refuse_hidden_zeros(array: Any, argument: str) -> None:
+def check_vector_values(vectors: Any, argument: str) -> None:
+    """Like ``check_stored_values``, for the open ``vectors`` by which a kernel matrix is multiplied."""
+    if is_plain(vectors):
+        return
+    _refuse_hidden_zeros(vectors, argument)
+    refuse_missing_entries(vectors, argument)
+    dtype = getattr(vectors, "dtype", None)
+    if isinstance(dtype, np.dtype):
+        refuse_lost_sign(_unapplied_types(vectors, dtype, argument), argument)
+
+
+def _refuse_hidden_zeros(array: Any, argument: str) -> None:
     """Raise ArgumentError for computed floats that have zeros, and a fill value of 0.
 
     The ratio of two bands inherits that attribute, although its zeros are data.
@@ -79,12 +94,8 @@ def _cells(array: Any) -> Any:
     return cells_of(array.array if isinstance(array, MatchedArray) else array)
 
 
-def _unapplied_types(checked: Pass, name: str, array: Any) -> set[UnappliedType | None]:
+def _unapplied_types(array: Any, dtype: np.dtype, name: str) -> set[UnappliedType | None]:
     """Return the ``unapplied_type`` of the input ``name``, or those of its parts."""
-    source = checked.inputs[name]
-    dtype = source.innermost.dtype
-    if isinstance(array, (str, os.PathLike)) and dtype.kind in "iu":
-        array = named_array(array, name, unconverted(source).layout, checked.request.options)
     if isinstance(array, DiskArray):
         return {file.unapplied_type for file in array.stored.files}
     if dtype.kind in "iu" and library_of(array) == "dask":  # it has no attributes, unlike the array that it slices
@@ -93,6 +104,3 @@ def _unapplied_types(checked: Pass, name: str, array: Any) -> set[UnappliedType 
     if dtype.kind == "u" and library_of(array) in STORING_LIBRARIES:  # their encoding may apply the sign
         encoding = encoding_of(array, dtype, name, is_hdf5_input=is_dataset(array) or is_short_in_h5netcdf(array))
     return {unapplied_type(owner_of_attributes(array), dtype, encoding)}
-
-
-refuse_booleans_as_bias = warn_of_lost_signs = check_stored_values

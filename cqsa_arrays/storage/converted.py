@@ -227,7 +227,7 @@ def as_booleans(wide: np.ndarray) -> np.ndarray:
     """Return the numbers of a mask as booleans. Raises ArgumentError unless all are 0 or 1."""
     least = wide.min()
     if np.isnan(least):
-        remedy = "Say whether they hide their keys: open it with xarray, and pass variable.fillna(0) != 0."
+        remedy = "To hide their keys, open it with xarray, and pass variable == 1."
         sentence = "it has missing elements"
         raise ArgumentError("mask", "missing elements", "0 or 1 for each pair", remedy, sentence=sentence)
     if least < 0 or wide.max() > 1:

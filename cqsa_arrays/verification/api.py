@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ..calls.arguments import check_depth, checked_integer, promoted
+from ..calls.arguments import check_depth, check_progress, checked_integer, promoted
 from ..calls.earlier_jobs import misreading
 from ..durable import (
     Depth,
@@ -157,6 +157,7 @@ def verify(
         rows = checked_integer(rows, "rows", 1, "None checks all rows, but 256 are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     check_depth(check_inputs)
+    check_progress(progress)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     chosen = sampled(rows, seed)
     reported_seed = None if rows is None else seed

@@ -14,6 +14,9 @@ from typing import Any
 import numpy as np
 
 from ..storage import DiskArray
+from ..storage.libraries.places import is_zarr_array, place_of_array
+from ..storage.metadata.conventions import library_of
+from ..storage.opening.adapters import is_dataset
 from ..storage.stored_array import StoredArray
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
@@ -28,12 +31,21 @@ def refuse_same_array(pairs: Iterable[tuple[Any, Any]]) -> None:
 
 
 def _are_same(first: Any, second: Any) -> bool:
-    if first is second:
+    if _variable_of(first) is _variable_of(second):
         return True
     if isinstance(first, DiskArray) and isinstance(second, DiskArray):
         return _are_stored_as_one(first.stored, second.stored)
+    if is_dataset(first) and is_dataset(second):
+        return bool(first == second)  # h5py compares the identities
+    if is_zarr_array(first) and is_zarr_array(second):
+        return place_of_array(first) == place_of_array(second)
     memory = _memory_of(first)
     return memory is not None and memory == _memory_of(second)
+
+
+def _variable_of(array: Any) -> Any:
+    """Return the variable of a DataArray, which xarray wraps anew at each access; any other ``array`` as it is."""
+    return getattr(array, "variable", array) if library_of(array) == "xarray" else array
 
 
 def _memory_of(array: Any) -> tuple[object, ...] | None:

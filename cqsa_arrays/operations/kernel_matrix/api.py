@@ -13,7 +13,6 @@ import numpy as np
 
 from ...calls.arguments import named_array
 from ...calls.bandwidth_order import check_bandwidth_order
-from ...calls.doubtful_arrays import warn_of_doubtful_arrays
 from ...calls.grids import patches_refusal
 from ...calls.large_integers import warn_of_rounded_points
 from ...calls.missing_values import filled_inputs, missing_places
@@ -21,7 +20,7 @@ from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request
-from ...calls.unapplied_types import check_stored_values, refuse_hidden_zeros
+from ...calls.unapplied_types import check_stored_values, check_vector_values
 from ...scoring.scores.score import Distance
 from ...storage.grids.patches import Patches
 from ...storage.integrity.changes import ChangeWatch
@@ -172,8 +171,7 @@ class KernelMatrix(Operator):
     def _multiply(self, vectors: Vectors, axis: int) -> Array:
         """Multiply each of the ``vectors``, which lie along ``axis``."""
         check_vector_labels(vectors.given, vectors.name, axis, self._columns)
-        refuse_hidden_zeros(vectors.given, vectors.name)
-        warn_of_doubtful_arrays({vectors.name: vectors.given})
+        check_vector_values(vectors.given, vectors.name)
         product = self._products.multiply(vectors, axis, transposed=self._is_transposed)
         _, *other_axes = vectors.array.swapaxes(0, axis).shape
         return vectors.for_caller(product.reshape(self.shape[0], *other_axes).swapaxes(0, axis))
@@ -267,7 +265,6 @@ def matrix_of(request: Request) -> KernelMatrix:
         products = Products(checked)
         _warn_of_missing_points(checked)
         check_stored_values(checked, _NAMES)
-        warn_of_doubtful_arrays({"x": x, "y": y})
         warn_of_rounded_points(request.score, {own_name: checked.inputs[name] for name, own_name in _NAMES.items()})
         check_bandwidth_order(request.score, checked.inputs.k, _NAMES["q"], _NAMES["k"])
         rows = axis_of_points(named_array(x, "x", None, options))

@@ -27,6 +27,7 @@ from ..source import Source
 from ..stored_array import StoredArray
 from ..zarr.version import require_zarr_3
 from .backing import backing_arrays
+from .blosc_chunks import local_folder
 from .dataset_names import name_in_file
 from .dataset_storage import storage_kind
 from .host import MappedInput, memory_owner
@@ -134,16 +135,8 @@ def place_of_array(array: Any) -> FileRegion | None:
     if not is_zarr_array(array):
         return None
     require_zarr_3("array")
-    folder = _local_folder(array.store)
+    folder = local_folder(array.store)
     return FileRegion(str(array.store_path) if folder is None else absolute_path(os.path.join(folder, array.path)))
-
-
-def _local_folder(store: Any) -> str | None:
-    """Return the folder of a Zarr store; None if it is not local. Dask opens local stores through fsspec too."""
-    protocols = getattr(getattr(store, "fs", None), "protocol", ())
-    if "local" in protocols:
-        return str(store.path)
-    return getattr(store, "root", None)
 
 
 def _place_of_tensorstore(array: Any) -> FileRegion | None:

@@ -42,7 +42,7 @@ NO_DATA = ("nodata", "nodatavalue")
 """The fill value of a raster, as odc-stac and GDAL name it. Neither xarray nor netCDF4 applies it."""
 
 CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
-_CF_MISSING = ("_FillValue", "missing_value")
+CF_MISSING = ("_FillValue", "missing_value")
 _CF_LIMITS = ("valid_min", "valid_max", "valid_range")
 # Attributes with which other conventions pack values, each with the number that has no effect.
 _OTHER_PACKING = {"offset": 0, "intercept": 0, "scale": 1, "slope": 1, "gain": 1}
@@ -166,7 +166,7 @@ def _format_attributes(attributes: Mapping[str, Any]) -> str:
 
 def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
     """Raise ArgumentError if ``array``, whose unapplied ``attributes`` these are, may follow other rules than CF's."""
-    doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + _CF_MISSING + _CF_LIMITS}
+    doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + CF_MISSING + _CF_LIMITS}
     if all(is_mark(name, value) for name, value in attributes.items()):
         # Without packing, a valid range has one meaning, however it is spelled. ISTP has VALIDMIN and VALIDMAX.
         doubtful = {name: value for name, value in doubtful.items() if normalize(name) in FILLS}
@@ -299,7 +299,7 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
     attributes = stated_attributes(array)
     # xarray removes the attributes that it has applied, and leaves valid ranges in the stored units.
     if library == "xarray":
-        names = CF_SCALING + _CF_MISSING
+        names = CF_SCALING + CF_MISSING
         if is_read_by_xarray(array):  # it does not know other spellings, which a caller's arithmetic may have applied
             names += tuple(name for name in array.attrs if normalize(name) not in _LIMITS)
         attributes = {name: array.attrs[name] for name in names if name in array.attrs}
@@ -309,7 +309,7 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
         if not first.scale:
             unapplied += CF_SCALING
         if not first.mask:
-            unapplied += _CF_MISSING
+            unapplied += CF_MISSING
         attributes = {name: getattr(array, name) for name in unapplied if hasattr(array, name)}
     if not isinstance(attributes, Mapping):
         return {}

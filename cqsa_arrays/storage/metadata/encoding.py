@@ -16,6 +16,7 @@ from ...system.errors import ArgumentError
 from ...system.pickles import defaults_for_new_fields
 from ..scanning import flat_pieces
 from .conventions import (
+    CF_MISSING,
     CF_SCALING,
     FILLS,
     NO_DATA,
@@ -368,7 +369,9 @@ def _is_marked_as_signed(attributes: Mapping[str, Any]) -> bool:
 
 def was_data_before_0_11(fill: Fill, array: Any) -> bool:
     """Whether the releases before 0.11 read this ``fill`` of ``array`` as data."""
-    return normalize(fill.attribute) in NO_DATA or (fill.attribute == DEFAULT_FILL and library_of(array) == "xarray")
+    if normalize(fill.attribute) in NO_DATA:
+        return True
+    return library_of(array) == "xarray" and fill.attribute not in (*CF_MISSING, MISSING_TIME)
 
 
 def marks_for_copy(array: Any, dtype: np.dtype, argument: str) -> dict[str, Any]:

@@ -291,6 +291,8 @@ def test_parts_patches_points_and_copies_refuse_that_sign(capsys):
         cqsa.plan(X[:, :1], cqsa.patches("v0.nc:/v", 1), np.ones((100, 2)))
     with pytest.raises(ArgumentError, match=r"y: .*_Unsigned"):
         cqsa.kernel_matrix(X[:, :4], "v0.nc:/v", score=cqsa.gaussian(1))
+    with pytest.raises(ArgumentError, match=r"v: .*_Unsigned"):
+        cqsa.kernel_matrix(X[:25], score=cqsa.gaussian(1)) @ cqsa.open("v0.nc:/v")
     done = run_command(capsys, "convert", "v0.nc:/v", "-o", "copy.h5")
     assert (done.code, "_Unsigned" in done.err) == (2, True)
 

@@ -14,7 +14,9 @@ import zarr
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
+from cqsa_arrays.calls.misread_values import misread_values
 from cqsa_arrays.distributed import attend
+from cqsa_arrays.system.earlier_releases import Quirks
 
 RNG = np.random.default_rng(0)
 X = RNG.standard_normal((20, 2))
@@ -113,6 +115,21 @@ def test_nodata_without_a_number_changes_nothing(value):
     assert_read_as(xr.DataArray(COUNTS, dims=DIMS, attrs={"nodata": value}), COUNTS)
 
 
+def test_the_advice_for_a_mask_with_nodata_hides_its_gaps():
+    flags = xr.DataArray(np.array([1, 0, 255, 1] * 5, "u1"), attrs={"nodata": 255})
+    with pytest.raises(ArgumentError, match="pass variable == 1"):
+        cqsa.attention(X, X, X, mask=flags)
+    keep = np.array([True, False, False, True] * 5)
+    np.testing.assert_allclose(cqsa.attention(X, X, X, mask=flags == 1), cqsa.attention(X, X[keep], X[keep]))
+
+
+def test_another_spelling_of_a_fill_value_is_missing_but_was_data_through_xarray():
+    write_variable("f4", np.where(IS_GAP, -99, COUNTS), MissingValue=np.float32(-99))
+    v = xr.load_dataset("v.nc").v
+    assert_read_as(v, EXPECTED)
+    assert "were read as data" in misread_values(v, "v", Quirks.of_version("0.10.9"))
+
+
 @pytest.mark.parametrize("attributes", [{}, {"nodata": -99}])
 def test_the_copy_for_a_cluster_keeps_the_gaps(attributes):
     write_variable("f4", np.where(IS_GAP, -99, COUNTS) if attributes else COUNTS[:19], **attributes)
@@ -169,3 +186,9 @@ def test_the_zeros_of_a_variable_that_is_read_as_stored_are_missing(chunks):
     with xr.open_dataset("v.nc", mask_and_scale=False, chunks=chunks) as file:
         assert_read_as(file.v, EXPECTED)
         assert_read_as(file.v.load(), EXPECTED)
+
+
+def test_floats_without_zeros_and_integers_are_not_refused(caplog):
+    assert_read_as(xr.DataArray(COUNTS / 2, dims=DIMS, attrs={"_FillValue": 0}), COUNTS / 2)
+    assert not caplog.messages
+    assert_read_as(xr.DataArray(WITH_ZEROS.astype("u2"), dims=DIMS, attrs={"_FillValue": 0}), EXPECTED)
