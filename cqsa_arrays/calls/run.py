@@ -55,7 +55,6 @@ from .plans import smaller_plan
 from .prepare import checked_request, copy_lazy_grids, prepared, wait_for_inputs
 from .request import Job, Pass, Request
 from .result_labels import warn_of_result_labels
-from .resumable.other_values import comparing_held_values
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping
@@ -102,9 +101,8 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
 
         if request.options.durable:
             run = partial(_run_durable, opened=opened, share=Share(), stop=None, explains_nan=True)
-            with comparing_held_values(request):
-                ended, _ = _run_or_leave_gpu(run, request, passes[0], jobs, opened)
-                require_ended(request.out, ended)
+            ended, _ = _run_or_leave_gpu(run, request, passes[0], jobs, opened)
+            require_ended(request.out, ended)
             results = stored_results(request.out, request.reduction, request.locking)
             explain_infinite_scores(results, jobs)
             return results

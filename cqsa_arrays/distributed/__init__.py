@@ -175,6 +175,9 @@ def run(
         remedy = "Use attention and log_sum_exp, which give the same information."
         sentence = f"{operation.__name__} writes no file, so it cannot run on a cluster"
         raise ArgumentError("operation", operation.__name__, "a function that writes a file", remedy, sentence=sentence)
+    options = keywords.get("options", Options())
+    if isinstance(options, Options):  # ``map_rows`` hashes what its function holds only for a durable job
+        keywords["options"] = replace(options, durable=True)
     request = operation.request(*arguments, out=out, memory=memory, **keywords)
     return _run(client, request, lanes, retries, resources)
 

@@ -18,7 +18,6 @@ from ..calls.missing_values import explain_infinite_scores, explain_nan, filled_
 from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.resumable.control import finished, output_path, status, take_lane
-from ..calls.resumable.other_values import comparing_held_values
 from ..calls.run import plan_call, work_on
 from ..durable import Share, Stop
 from ..durable.records.call_record import is_unfinished
@@ -104,7 +103,7 @@ def _run_job(run: Run, request: Request, retries: int, shows_progress: bool | No
     Each task repeats a job's search for near points, so a task of such a job takes lanes until none is free.
     """
     path = request.out
-    with comparing_held_values(request), closing(Supervisor(path, retries)) as supervisor:
+    with closing(Supervisor(path, retries)) as supervisor:
         begun = run(_begin, (request,), 1, supervisor)[0]
         if isinstance(begun, CqsaError):  # returned, not raised, so that the cluster does not try again
             raise begun

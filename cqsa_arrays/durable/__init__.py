@@ -19,5 +19,3 @@ from .status import JobStatus, finished_status, require_finished, status
 from .workers.free_lanes import Ended
 from .workers.stop import Stop, stopped_by
 from .workers.together import run_together
-
-warn_of_unused_places_in_output = refuse_unused_places_in_output

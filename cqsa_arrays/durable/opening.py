@@ -363,6 +363,10 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
     _check_same_inputs(setup, job)
     require_findings(setup.folder, job, setup.plan)
     check_same_problem(setup.problem, job.problem, setup.name)
+    if job.held_values_hash not in ("", setup.held_values_hash):  # early releases have recorded none
+        sentence = f"it holds other numbers, text or arrays than when the job of {setup.name} began"
+        remedy = Phrase.of("Restore them to continue the job. ", OR_START_OVER)
+        raise ArgumentError("function", "other values", "those of the unfinished job", remedy, sentence=sentence)
     plan = setup.plan
     is_same_gpu = plan.device != "cpu" and job.arithmetic.split()[:1] == plan.arithmetic.split()[:1]
     if is_same_gpu and not job.uses_device_of(plan):  # the chunks of another budget may have another kernel

@@ -98,7 +98,7 @@ class Setup:
     hash_limit_s
         The time limit that the default hash of a new job must respect.
     held_values_hash
-        The hash of the plain values that the caller's function holds, which a new job records.
+        The hash of the values that the caller's function holds. A job continues only with the same.
     note
         Receives the rows that this process writes, if the caller looks for NaN.
     """

@@ -184,15 +184,14 @@ def test_a_function_that_cannot_be_sent_is_refused(here, client) -> None:
         run(client, cqsa.map_rows, lambda x: x + lock.locked(), INPUTS["q"], out="out.h5", memory="40MiB")
 
 
-def test_only_the_caller_warns_of_a_function_with_other_values(here, client, caplog) -> None:
+def test_a_function_with_other_values_is_refused(here, client) -> None:
     def call(top):
         run(client, cqsa.map_rows, lambda x: np.minimum(x, top), INPUTS["q"], out="out.h5", memory="40MiB", lanes=2)
 
     call(100)
     call(100)
-    assert "holds other numbers" not in caplog.text
-    call(200)
-    assert caplog.text.count("holds other numbers") == 1
+    with pytest.raises(cqsa.ArgumentError, match="held other numbers"):
+        call(200)
 
 
 def test_open_arrays_and_lazy_bfloat16(here, client) -> None:

@@ -1,4 +1,4 @@
-"""A durable ``map_rows`` warns if it is repeated with other plain values in its function."""
+"""A durable ``map_rows`` is refused if it is repeated with other values in its function."""
 
 import subprocess
 import sys
@@ -7,10 +7,12 @@ from decimal import Decimal
 from fractions import Fraction
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import h5py
 import ml_dtypes
 import numpy as np
+import pandas as pd
 import pytest
 from support.command_line import environment
 
@@ -18,11 +20,11 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable import JobFolder, Share
 from cqsa_arrays.durable.records.record_file import read_record, write_record
-from cqsa_arrays.operations.layers.held_values import held_values_hash
+from cqsa_arrays.operations.layers.held_values import held_values_hash, plain_values_hash
 
 # Both limits of the tests, 2.5 and 3, leave the first rows as they are.
 X = np.random.default_rng(0).standard_normal((3000, 8), dtype="f4")
-REMEDY = "Options(restart=True, overwrite=True)"
+REFUSAL = "other numbers, text or arrays"
 
 
 @pytest.fixture(autouse=True)
@@ -45,6 +47,19 @@ def defined(source, name="function", **names):
     return names[name]
 
 
+class Clipper:
+    def __init__(self, top):
+        self.top = top
+        self.calls = 0
+
+    def clip(self, rows):
+        self.calls += 1
+        return np.minimum(rows, self.top)
+
+    def apply(self, rows):
+        return self.clip(rows)
+
+
 HOLDERS = {
     "closure": in_closure,
     "default": lambda top: lambda rows, top=top: np.minimum(rows, top),
@@ -56,6 +71,14 @@ HOLDERS = {
     "inner code": lambda top: defined("def function(rows): return (lambda: np.minimum(rows, TOP))()", TOP=top),
     "method": lambda top: defined("class C:\n def f(self, rows): return np.minimum(rows, TOP)", "C", TOP=top)().f,
     "object": lambda top: defined("class C:\n def __call__(self, x): return np.minimum(x, TOP)", "C", TOP=top)(),
+    "array": lambda top: in_closure(np.full(8, top, "f4")),
+    "list": lambda top: in_closure([top] * 8),
+    "dict": lambda top: defined("def function(rows): return np.minimum(rows, D['top'])", D={"top": top}),
+    "series": lambda top: defined("def function(rows): return np.minimum(rows, S.values)", S=pd.Series([top] * 8)),
+    "attribute": lambda top: defined("def function(rows): return np.minimum(rows, A.top)", A=SimpleNamespace(top=top)),
+    "attribute of self": lambda top: Clipper(top).apply,
+    "helper": lambda top: defined("def function(rows): return helper(rows)", helper=in_closure(top)),
+    "code of a helper": lambda top: defined(f"def f(x): return np.minimum(x, {top})\nfunction = lambda x: f(x)"),
 }
 
 
@@ -67,14 +90,36 @@ def run(function, out="o.h5", **more):
     return cqsa.map_rows(function, "x.npy", out=out, options=options(**more))[...]
 
 
-def one_lane(function):
-    work_on(cqsa.map_rows.request(function, "x.npy", out="o.h5", options=options()), Share(1))
+def one_lane(function, **more):
+    work_on(cqsa.map_rows.request(function, "x.npy", out="o.h5", options=options(**more)), Share(1))
 
 
 @pytest.mark.parametrize("holder", HOLDERS.values(), ids=HOLDERS)
 def test_each_place_of_a_value_counts(holder):
     assert held_values_hash(holder(2.5)) == held_values_hash(holder(2.5))
-    assert held_values_hash(holder(2.5)) != held_values_hash(holder(3.0))
+    run(holder(2.5))
+    np.testing.assert_array_equal(run(holder(2.5)), clip(X, 2.5))
+    with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+        run(holder(3.0))
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "global COUNT; COUNT += int((rows > 3).sum())",
+        "LOG.append(len(rows))",
+        "if rows.max() > 3: STATE.log.append(1)",
+        "STATE.largest = max(STATE.largest, float(rows.max()))",
+        "if 'ones' not in CACHE: CACHE['ones'] = np.ones(8)",
+        "rows = np.add(rows, 0, out=BUFFER[: len(rows)])",
+    ],
+)
+def test_what_the_function_changes_itself_does_not_count(step):
+    state = {"COUNT": 0, "LOG": [], "STATE": SimpleNamespace(log=[], largest=0), "CACHE": {}, "BUFFER": 0 * X}
+    function = defined(f"def function(rows):\n {step}\n return np.minimum(rows, 2.5)", **state)
+    one_lane(function, threads=1)
+    for _ in range(2):
+        np.testing.assert_array_equal(run(function, threads=1), clip(X, 2.5))
 
 
 def test_different_values_have_different_hashes():
@@ -94,10 +139,10 @@ def test_equal_values_have_one_hash(first, second):
     assert held_values_hash(in_closure(first)) == held_values_hash(in_closure(second))
 
 
-def test_what_is_not_plain_or_not_loaded_does_not_count():
-    source = "def function(rows): return rows.size + TABLE"
-    first = defined(source, TABLE=[1], size=1, UNUSED=1)
-    second = defined(source, TABLE=np.ones(2), size=2, UNUSED=2)
+def test_what_the_code_does_not_name_does_not_count():
+    source = "def function(rows): return rows.size + TABLE['top'] + ARGS.top"
+    first = defined(source, TABLE={"top": 1, "hours": 1}, ARGS=SimpleNamespace(top=1, hours=1), size=1, UNUSED=1)
+    second = defined(source, TABLE={"top": 1, "hours": 2}, ARGS=SimpleNamespace(top=1, hours=2), size=2, UNUSED=2)
     assert held_values_hash(first) == held_values_hash(second)
     assert held_values_hash(partial(clip, a=1, b=2)) == held_values_hash(partial(clip, b=2, a=1))
 
@@ -109,14 +154,18 @@ def test_odd_values_raise_no_error():
     unset = in_closure(0)
     del unset.__closure__[0].cell_contents
     dead_proxy = weakref.proxy(in_closure(0))
-    for function in (unset, np.tanh, float, *map(in_closure, (nested, dead_proxy, np.timedelta64(1, "s")))):
+    cycle = [np.array([None, "a"]), np.empty((0, 3)), np.array(1), np.broadcast_to(0.0, 2**40), X[::2, 1], {1, "a"}]
+    cycle.append(cycle)
+    recursive = defined("def function(rows): return function(rows)")
+    values = (nested, dead_proxy, np.timedelta64(1, "s"), cycle, recursive)
+    for function in (unset, np.tanh, float, *map(in_closure, values)):
         assert len(held_values_hash(function)) == 64
 
 
 def test_the_hash_is_the_same_in_every_process():
     script = (
         "from cqsa_arrays.operations.layers.held_values import held_values_hash\n"
-        "A, B, C, D, E = 1, 'b', (2.5, object()), 4, object()\n"
+        "A, B, C, D, E = 1, 'b', (2.5, object()), dict.fromkeys({'x', 'y', 'z'}), [{'a', 'b'}, lambda: A]\n"
         "print(held_values_hash(lambda: (A, B, C, D, E)))"
     )
     command = [sys.executable, "-c", script]
@@ -124,53 +173,49 @@ def test_the_hash_is_the_same_in_every_process():
 
 
 @pytest.mark.parametrize("out", ["o.h5", "o.nc", "o.npy", "o.safetensors", "o.zarr"])
-def test_a_finished_output_warns_until_the_call_starts_over(out, caplog):
+def test_a_finished_output_is_refused_until_it_may_be_replaced(out):
     run(in_closure(2.5), out)
-    run(in_closure(2.5), out)
-    assert not caplog.messages
-    np.testing.assert_array_equal(run(in_closure(3.0), out), clip(X, 2.5))
-    assert len(caplog.messages) == 1
-    assert REMEDY in caplog.text
-    caplog.clear()
-    np.testing.assert_array_equal(run(in_closure(3.0), out, restart=True, overwrite=True), clip(X, 3))
-    run(in_closure(3.0), out)
-    assert not caplog.messages
+    with pytest.raises(cqsa.ArgumentError, match=f"{REFUSAL}.*overwrite=True"):
+        run(in_closure(3.0), out)
+    np.testing.assert_array_equal(run(in_closure(2.5), out), clip(X, 2.5))
+    np.testing.assert_array_equal(run(in_closure(3.0), out, overwrite=True), clip(X, 3))
 
 
-def test_a_stopped_job_warns_before_it_continues_and_keeps_its_first_hash(caplog):
-    one_lane(in_closure(2.5))
-    with pytest.raises(cqsa.JobStopped):
-        run(in_closure(3.0), max_time=0, checkpoint=0)
-    assert caplog.text.count(REMEDY) == 1
-    run(in_closure(3.0))
-    assert caplog.text.count(REMEDY) == 2
-    run(in_closure(2.5))
-    assert len(caplog.messages) == 2
+@pytest.mark.parametrize(("top", "more"), [(2.5, {}), (3.0, {"restart": True})])
+def test_a_stopped_job_is_refused_until_the_values_are_restored_or_it_starts_over(top, more):
+    tops = np.full(8, 2.5, "f4")
+    function = in_closure(tops)
+    one_lane(function)
+    tops[:] = 3
+    for call in (run, one_lane):
+        with pytest.raises(cqsa.ArgumentError, match=f"{REFUSAL}.*restart=True"):
+            call(function)
+    tops[:] = top
+    np.testing.assert_array_equal(run(function, **more), clip(X, top))
 
 
-def test_workers_restarts_and_refused_calls_stay_quiet(caplog):
-    one_lane(in_closure(2.5))
-    one_lane(in_closure(3.0))
-    with pytest.raises(cqsa.ArgumentError, match="fingerprint"):
-        run(in_closure(-1.0))
-    run(in_closure(3.0), restart=True)
-    run(in_closure(2.5), overwrite=True)
-    assert not caplog.messages
-
-
-def test_jobs_and_outputs_without_a_hash_stay_quiet(caplog):
-    one_lane(in_closure(2.5))
+def change_record(**changes):
     path = JobFolder("o.h5").record
-    fields = dict(read_record(path).found)
-    del fields["held_values_hash"]
-    write_record(path, fields)
-    with pytest.raises(cqsa.JobStopped):
-        run(in_closure(3.0), max_time=0, checkpoint=0)
+    fields = dict(read_record(path).found) | changes
+    write_record(path, {name: value for name, value in fields.items() if value is not None})
+
+
+def test_a_job_of_an_earlier_release_is_held_to_its_plain_values():
+    function = partial(lambda rows, table, top: np.minimum(rows * table, top), table=np.ones(8, "f4"), top=2.5)
+    one_lane(function)
+    change_record(package="0.10.9", held_values_hash=plain_values_hash(function))
+    with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+        one_lane(partial(function, top=3.0))
+    one_lane(function)
+
+
+def test_jobs_and_outputs_without_a_hash_are_not_refused():
+    one_lane(in_closure(2.5))
+    change_record(held_values_hash=None)
     run(in_closure(2.5))
     with h5py.File("o.h5", "r+") as file:
         del file.attrs["held_values_hash"]
-    run(in_closure(3.0))
-    assert not caplog.messages
+    np.testing.assert_array_equal(run(in_closure(2.5)), clip(X, 2.5))
 
 
 def test_neither_values_nor_names_are_stored():

@@ -74,7 +74,7 @@ def test_each_row_comes_once_as_a_copy_and_the_function_is_not_kept():
         return np.multiply(block, 2, out=block)
 
     assert (cqsa.map_rows(doubled, x.swapaxes(0, 1), layout="nhd", block_rows=2) == 2 * x.swapaxes(0, 1)).all()
-    assert (max(sizes), sum(sizes[1:])) == (2, 1500)
+    assert (max(sizes), sum(sizes[TRIALS:])) == (2, 1500)
     alive = weakref.ref(doubled)
     del doubled
     gc.collect()
@@ -86,7 +86,8 @@ def test_each_row_comes_once_as_a_copy_and_the_function_is_not_kept():
     [
         ((lambda x: x[1:], X), r"shape \(2, 6\) for 3 rows"),
         ((lambda x: x[:50], X), r"shape \(50, 6\) for"),
-        ((lambda x: x @ x.T, X), "but its first rows had the shape"),
+        ((lambda x: x @ x.T, X), "depends on the other rows"),
+        ((lambda x: np.zeros((len(x), len(x))), X), "but its first rows had the shape"),
         ((np.sum, X), "returns a single number"),
         ((np.fft.fft, X), "complex"),
         ((lambda x: [row.max() for row in x], X), r"numpy\.asarray\(result\)"),
@@ -125,7 +126,7 @@ def test_only_the_same_call_continues_or_skips_a_job():
             run(other)
     for result in (run(scaled(1)), run(scaled(1)), cqsa.resume("o.h5")):
         assert (result[...] == X * 10).all()
-    assert sum(sizes) == 1500 + 4 * 3  # with the trials
+    assert sum(sizes) == 1500 + 4 * TRIALS * 3
     with pytest.raises(cqsa.ArgumentError, match="exists"):
         run(scaled(2))
     with pytest.raises(cqsa.ArgumentError, match="the function is not stored"):
@@ -142,7 +143,7 @@ def test_the_error_state_of_the_caller_does_not_reach_the_blocks(threads):
 
     with np.errstate(divide="raise"):
         cqsa.map_rows(function, X, block_rows=100, options=cqsa.Options(threads=threads))
-    assert set(states[1:]) == {"warn"}  # the first call is the trial
+    assert set(states[TRIALS:]) == {"warn"}
 
 
 def test_a_changed_input_is_named_in_place_of_the_function():

@@ -128,8 +128,8 @@ def test_forward_references_are_only_for_checkers() -> None:
 def test_the_modules_of_the_layers_have_an_order() -> None:
     """The GPU code knows no layer, and ``Layer`` knows none of its subclasses."""
     order = [
-        "activations", "rounding", "step", "cuda", "self_test", "layer", "held_values", "function", "norm", "rotation",
-        "dense", "reduction", "api", "check",
+        "activations", "rounding", "step", "cuda", "self_test", "layer", "held_values", "mixed_rows", "function",
+        "norm", "rotation", "dense", "reduction", "api", "check",
     ]  # fmt: skip
     prefix = "operations.layers."
     inside = {module: imported for module, imported in import_graph().items() if module.startswith(prefix)}

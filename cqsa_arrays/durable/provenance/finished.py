@@ -18,6 +18,7 @@ from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..records.earlier_records import is_same_mask, upgraded
+from ..records.job_record import HELD_VALUES_HASH
 from ..setup import Setup
 from .inputs import KnownInput, differences, read_inputs
 
@@ -76,6 +77,7 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     is_same = (
         _facts(output.attributes) == _facts(setup.output.attributes)
         and _has_mask(setup, stored_mask)
+        and _has_held_values(setup, output.attributes)
         and stored.keys() == current.keys()
         and all(dtypes.get(array.name) == array.dtype.name for array in setup.output.outputs if array.source is None)
         and not any(differences(stored[name], now) for name, now in current.items())
@@ -97,7 +99,7 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
 
 
 def refuse_other_result(setup: Setup) -> None:
-    """Raise ArgumentError with the reason, if ``setup.out`` is a result of other parts or of another version."""
+    """Raise ArgumentError with the reason, if ``setup.out`` is a result of other parts, values or releases."""
     try:
         attributes = describe(setup.out, locking=setup.watch.locking).attributes
         input_records, _ = read_call(attributes)
@@ -109,6 +111,12 @@ def refuse_other_result(setup: Setup) -> None:
     if creator != setup.output.attributes["creator"]:
         detail = f"was finished by {creator!s:.60}"
         _refuse_output(setup, detail, "A repeated call does not reuse the output of another version. ")
+    if setup.held_values_hash and not _has_held_values(setup, attributes):
+        _refuse_output(setup, "was computed by a function that held other numbers, text or arrays")
+
+
+def _has_held_values(setup: Setup, attributes: Mapping[str, object]) -> bool:
+    return attributes.get(HELD_VALUES_HASH, setup.held_values_hash) == setup.held_values_hash
 
 
 def _refuse_other_parts(setup: Setup, stored: Mapping[str, KnownInput]) -> None:

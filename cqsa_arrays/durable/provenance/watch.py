@@ -138,8 +138,6 @@ class InputWatch:
         modified = {name: modified_since(before, self.known[name]) for name, before in unhashed.items()}
         self._refuse_modified(modified, f"since the job of {out} began")
 
-    warn_of_modified = require_same_times
-
     def _refuse_modified(self, modified: Mapping[str, list[FileTime]], when: str) -> None:
         """Raise StorageError if any input has ``modified`` files, which are given with their earlier times."""
         names = [name for name, files in modified.items() if files]

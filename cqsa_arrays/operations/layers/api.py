@@ -354,10 +354,10 @@ def map_rows(
     To continue a durable job, repeat the call.
 
     A repeated durable call is refused if the function has another name, other code, or other results for the first
-    rows. It warns if the function holds other numbers, text or tuples of them: in its defaults, its closure, the
-    arguments of a ``partial``, or the globals that its own code loads. It misses other changes, such as those of
-    arrays, lists, dicts, attributes, files, and functions that it calls or wraps. After any change, start over with
-    ``Options(durable=True, restart=True, overwrite=True)``.
+    rows, or if it holds other numbers, text or arrays: in its defaults, its closure, its globals, the arguments of a
+    ``partial``, or the containers, objects and functions of yours that it uses. Values that it changes itself do not
+    count. The job cannot see the files that it reads, or the inside of other libraries' objects. After a change, start
+    over with ``Options(durable=True, restart=True, overwrite=True)``.
 
     .. versionadded:: 0.2.0
 
@@ -366,8 +366,8 @@ def map_rows(
     function : callable
         Receives a copy of the same rows from each array, with the shape (rows, features), or (rows,) for a vector.
         16-bit floats are passed as float32. It must return the shape (rows, out_features) or (rows,), and each row of
-        its result must depend only on the same row of its arguments. It is first called on a few rows as a trial, and
-        then from several threads at once, unless you pass ``Options(threads=1)``. The caller's ``np.errstate`` is not
+        its result must depend only on the same row of its arguments. It is first tried on a few rows, and then
+        called from several threads at once, unless you pass ``Options(threads=1)``. The caller's ``np.errstate`` is not
         passed to these threads, even if there is only one, so set it inside the function.
     *arrays : array_like, shape (..., tokens, features) or (tokens,)
         Any arrays or files that `attention` accepts. Their batch and head axes are broadcast to match the first array.
@@ -394,7 +394,7 @@ def map_rows(
     ------
     ArgumentError
         If the arrays have different numbers of rows, or the function returns a different number of rows than it
-        received. No output file is created.
+        received, or its trial shows that it mixes rows. No output file is created.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 

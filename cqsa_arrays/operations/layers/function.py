@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import math
-import os
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
-from types import CodeType
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -36,6 +34,7 @@ from ...storage.inputs import Inputs
 from ...storage.libraries.wrappers import mask_of
 from ...system.blas import without_blas_threads
 from ...system.devices import Gpu, resolve_devices
+from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import gpu_scope, to_host
 from ...system.lazy_loading import LazyModule, preload
@@ -43,8 +42,9 @@ from ...system.units import counted
 from ...system.wording import Choice, Phrase, type_phrase
 from ..blocks import ALIGNMENT, BlockReduction, ScratchAllocator
 from ..exact import read_tokens, unit_roundoff
-from .held_values import held_values_hash
+from .held_values import code_text, held_values, held_values_hash, plain_values_hash
 from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
+from .mixed_rows import Block, refuse_mixed_rows
 
 if TYPE_CHECKING:
     from . import cuda
@@ -53,6 +53,8 @@ else:
 
 # The function is tried on this many rows, to learn the shape and the type of its results.
 TRIAL_ROWS = 3
+# A second trial, which shows whether it mixes rows, takes rows from this many first elements of the widest array.
+TRIAL_ELEMENTS = 2**14
 # ``verify`` allows another device this multiple of NumPy's error.
 ERROR_FACTOR = 16
 
@@ -235,9 +237,6 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
     reduction = RowFunction(name=name, count=len(arrays), rows=rows, function=weakref.ref(wrapper))
     others = {declared.name: array for declared, array in zip(reduction.inputs, arrays, strict=True)}
     request = Request(reduction=reduction, others=others, keeps_alive=wrapper, **call)
-    # Before the trial, which may change the values. A cluster makes any call with a path durable.
-    if isinstance(request.out, (str, os.PathLike)):
-        request = replace(request, held_values_hash=held_values_hash(function))
     out = next(iter(given_arrays(with_disk_targets(request.out))), None)
     if request.device == "auto" and not any(map(is_on_gpu, (*arrays, out))):  # the function may need NumPy
         request = replace(request, device="cpu")
@@ -246,8 +245,13 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         merged_request, _ = merged_batches(request)
         opened, inputs, _ = open_inputs(checked_request(merged_request), stack)
         gpus = resolve_devices(request.device, gpu_of_arrays(inputs, out), planned=True)
-        samples = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS), in_float64=asks_for_float64(opened))
-        result = _trial_result(reduction, samples, gpus[0].index if gpus else None)
+        samples, other_samples = _trial_blocks(inputs, rows, in_float64=asks_for_float64(opened))
+        hash_after_trial = _held_values_hasher(function, opened)
+        apply = partial(_trial_result, reduction, gpus[0].index if gpus else None)
+        result = apply(samples)
+        if len(result) > 1:
+            refuse_mixed_rows(apply, samples, result, other_samples)
+    request = replace(request, held_values_hash=hash_after_trial())
 
     # ``dtype`` is the type of the reduction's results, and ``request.dtype`` the float type of the output.
     dtype = compute_dtype(result.dtype) if result.dtype.name in FLOATS else "float64"
@@ -259,7 +263,7 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         # By default the output has the type of the inputs, even 16 bits. But this function returns another type.
         request = replace(request, dtype=result.dtype).with_state(has_implied_dtype=True)
     # The fingerprint lets a durable job notice that it is continued with another function.
-    code_and_result = _code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
+    code_and_result = code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
     reduction = replace(
         reduction,
         fingerprint=sha256(code_and_result).hexdigest()[:16],
@@ -270,11 +274,22 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
     return replace(request, reduction=reduction)
 
 
-def _trial_result(reduction: RowFunction, samples: list[np.ndarray], gpu: int | None) -> np.ndarray:
-    """Call the function on ``samples``, on the GPU with this index or else on the CPU."""
+def _held_values_hasher(function: Callable[..., Any], request: Request) -> Callable[[], str]:
+    """Note what ``function`` holds before its trial, and return what gives the hash for a durable job afterwards."""
+    if not request.options.durable:
+        return lambda: ""
+    record = unfinished_job(request)
+    if record is not None and Quirks.of_version(record.package).is_before_0_11:
+        plain_hash = plain_values_hash(function)
+        return lambda: plain_hash
+    return partial(held_values_hash, function, held_values(function))
+
+
+def _trial_result(reduction: RowFunction, gpu: int | None, samples: Block) -> np.ndarray:
+    """Call the function on copies of ``samples``, on the GPU with this index or else on the CPU."""
     xp = np if gpu is None else preload("cupy")
     with without_blas_threads(), nullcontext() if gpu is None else gpu_scope(gpu):
-        return to_host(reduction.call(list(map(xp.asarray, samples)), xp))
+        return to_host(reduction.call(list(map(xp.array, samples)), xp)).copy()  # it may reuse a buffer
 
 
 def _is_masked(result: object) -> bool:
@@ -295,12 +310,28 @@ def _conversion_advice(result: object, library: str) -> str:
     return f"Return {library}.asarray(result)."
 
 
-def _trial_rows(inputs: Inputs, count: int, *, in_float64: bool) -> list[np.ndarray]:
-    """Return the first rows of each input, in its stored type. Floats are widened to float32 or float64."""
+def _trial_blocks(inputs: Inputs, block_rows: int | None, *, in_float64: bool) -> tuple[Block, Block]:
+    """Return the first rows of the inputs, and as many other rows. One read of one chunk usually gives both."""
+    sources = inputs.named.values()
+    tokens = inputs["array0"].shape[2]
+    count = min(TRIAL_ROWS, block_rows or TRIAL_ROWS, tokens)
+    chunk_tokens = [source.cell[2] for source in sources if source.cell[2] > 1]
+    near_tokens = min([TRIAL_ELEMENTS // max(source.shape[3] for source in sources), *chunk_tokens])
+    near = _trial_rows(inputs, np.arange(min(tokens, max(near_tokens, 2 * count))), in_float64=in_float64)
+    first = [rows[:count] for rows in near]
+    other = [np.roll(rows[-count:], -1, axis=0) for rows in near]  # if there are no others, in other places
+    is_padding = all(np.array_equal(*pair, equal_nan=True) for pair in zip(first, other, strict=True))
+    if is_padding and tokens > len(near[0]):
+        other = _trial_rows(inputs, np.arange(1, count + 1) * tokens // (count + 1), in_float64=in_float64)
+    return first, other
+
+
+def _trial_rows(inputs: Inputs, tokens: np.ndarray, *, in_float64: bool) -> Block:
+    """Return some rows of each input, in its stored type. Floats are widened to float32 or float64."""
     samples = []
     for name, source in inputs.named.items():
         stored = np.dtype(as_given(source).dtype.name)
-        rows = read_tokens(source, 0, 0, np.arange(min(count, source.shape[2])))
+        rows = read_tokens(source, 0, 0, tokens)
         _check_integers(name, rows, stored.name)
         floats = "float64" if in_float64 else compute_dtype(stored)
         rows = rows.astype(stored if stored.kind in "biu" else floats)
@@ -362,10 +393,3 @@ def _check_range(result: Any, dtype: str) -> None:
             expected = f"numbers that {dtype} can hold"
             sentence = f"it returns {value}, which {dtype} cannot hold"
             raise ArgumentError("function", f"the result {value}", expected, remedy, sentence=sentence)
-
-
-def _code_text(code: object) -> str:
-    """Return the instructions, names and constants of ``code`` as a text that is the same in every process."""
-    if isinstance(code, CodeType):
-        return repr((code.co_code, code.co_names, *map(_code_text, code.co_consts)))
-    return repr(sorted(map(repr, code)) if isinstance(code, frozenset) else code)

@@ -100,8 +100,3 @@ def with_part_samples(state: FileState, part: StoredArray, files: int) -> FileSt
 def note_new_metadata(path: str) -> None:
     """Log that a file has another change time or inode, and that no full hash rules out a write."""
     logger.info("%s: its metadata changed during the call, but its modification time and sampled bytes did not", path)
-
-
-def warn_of_doubt(path: str, change: Change) -> None:
-    """See ``note_new_metadata``."""
-    note_new_metadata(path)
