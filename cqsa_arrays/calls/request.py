@@ -127,7 +127,7 @@ class Request:
     batch_axes: tuple[int, ...] = ()  # those of the caller's arrays, if several were merged into one; for messages
     given_shapes: NamedShapes = ()  # those of the inputs before that; for messages
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
-    held_values_hash: str = ""  # of the plain values that the caller's function holds, if ``out`` is a path
+    held_values_hash: str = ""  # of the values that the caller's function holds, if the call is durable
     files_read_earlier: tuple[str, ...] = ()  # read to make this request; like inputs, ``out`` may not replace them
     scoring_note: list[Scoring] | None = None  # the call appends to it, for a caller that keeps that with the result
     state: CallState = NO_STATE

@@ -11,6 +11,7 @@ from support.cases.layer_cases import rows
 
 import cqsa_arrays as cqsa
 
+TRIALS = 3  # calls of the function before the work
 X, IDS = rows(3, 500, 6), np.arange(500) % 7
 
 
