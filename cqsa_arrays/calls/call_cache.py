@@ -33,7 +33,7 @@ from ..system.addresses import address_of
 from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
-from .large_integers import is_wide_integer, points_among, warn_of_rounded_points
+from .large_integers import is_wide_integer, points_among, refuse_rounded_points
 from .masks import is_column, refuse_missing_batch, resolve_mask
 from .request import Pass, Request, Scoring
 from .scores import checked_bias
@@ -157,7 +157,7 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
         return None
     if request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values()):
         inputs = {key.name: described.source(arrays) for key, described in cached.inputs.items()}
-        warn_of_rounded_points(request.score, points_among(inputs))
+        refuse_rounded_points(request.score, points_among(inputs))
     if request.scoring_note is not None:
         request.scoring_note.append(Scoring(cached.attention, "bias" in arrays, arrays["k"].size))
     in_place: dict[InputKey, Any] = {}

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from .bandwidth_order import check_bandwidth_order
 from .doubtful_arrays import warn_of_doubtful_arrays
-from .large_integers import points_among, warn_of_rounded_points
+from .large_integers import points_among, refuse_rounded_points
 from .masks import refuse_missing_batch
 from .query_columns import refuse_query_columns
 from .request import Pass, Request
@@ -27,4 +27,4 @@ def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
     if call.score is not None:
         check_bandwidth_order(call.score, passes[0].inputs.k)
     if request.score is not None and not request.dry_run:  # a plan reads no values
-        warn_of_rounded_points(checked.attention.score, points_among(checked.inputs.named))
+        refuse_rounded_points(checked.attention.score, points_among(checked.inputs.named))

@@ -1,4 +1,4 @@
-"""Integer points beyond 2^53 are rounded, which matters under a narrow bandwidth."""
+"""Integer points beyond 2^53 are refused if a narrow bandwidth would show their rounding."""
 
 import h5py
 import numpy as np
@@ -12,49 +12,79 @@ VALUES = np.sin(np.arange(300) / 9)
 DURABLE = cqsa.Options(durable=True)
 
 
-@pytest.fixture
-def warnings_of(caplog):
-    def run(q, k, score, operation=cqsa.log_sum_exp):
-        caplog.clear()
+def refusal(q, k, score, operation=cqsa.log_sum_exp):
+    """Return the message with which the call refuses its points, or "" if it runs."""
+    try:
         operation(q, k, score=score)
-        return [message for message in caplog.messages if "2^53" in message]
-
-    return run
+    except cqsa.ArgumentError as error:
+        return str(error)
+    return ""
 
 
 @pytest.mark.parametrize("score", [cqsa.gaussian, cqsa.laplacian])
-def test_the_limit_is_a_thousandth_of_the_bandwidth(warnings_of, score):
-    [message] = warnings_of(TIMES, TIMES, score(255_000))
+def test_the_limit_is_a_thousandth_of_the_bandwidth(score):
+    message = refusal(TIMES, TIMES, score(255_000))
     assert "multiples of 256" in message
     assert "Subtract one reference value" in message
-    assert not warnings_of(TIMES, TIMES, score(257_000))
+    assert not refusal(TIMES, TIMES, score(257_000))
 
 
-def test_a_cached_call_looks_at_its_own_points(warnings_of):
-    counts = [len(warnings_of(x, x, cqsa.gaussian(30))) for x in (OFFSETS, TIMES, OFFSETS, -TIMES)]
-    assert counts == [0, 1, 0, 1]
+def test_the_advice_gives_the_exact_result():
+    points = TIMES - TIMES[0]
+    weights = np.exp(-0.5 * ((TIMES[:, None] - TIMES) / 30) ** 2)
+    result = cqsa.attention(points, points, VALUES, score=cqsa.gaussian(30))
+    np.testing.assert_allclose(result[:, 0], weights @ VALUES / weights.sum(1), atol=1e-12)
 
 
-def test_each_coordinate_has_its_own_bandwidth(warnings_of):
+@pytest.mark.parametrize("dtype", ["<i8", ">u8"])
+@pytest.mark.parametrize("is_in_file", [False, True])
+def test_large_integers_that_float64_holds_are_accepted(dtype, is_in_file, tmp_path):
+    offsets = 256 * np.arange(300)
+    points = (TIMES[0] + offsets).astype(dtype)
+    if is_in_file:
+        np.save(tmp_path / "x.npy", points)
+        points = tmp_path / "x.npy"
+    result = cqsa.attention(points, points, VALUES, score=cqsa.gaussian(900))
+    np.testing.assert_allclose(result, cqsa.attention(offsets, offsets, VALUES, score=cqsa.gaussian(900)), atol=1e-12)
+
+
+def test_the_sample_meets_the_rounded_ones_of_regular_times():
+    times = TIMES[0] + 8 * np.arange(2048)
+    assert "2^53" in refusal(times, OFFSETS, cqsa.gaussian(30))
+
+
+def test_points_with_gaps_are_refused_too(tmp_path):
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        file["times"] = np.append(TIMES, -1)
+        file["times"].attrs["_FillValue"] = -1
+    assert "2^53" in refusal(f"{tmp_path}/x.h5:/times", OFFSETS, cqsa.gaussian(30))
+
+
+def test_a_cached_call_looks_at_its_own_points():
+    refused = ["2^53" in refusal(x, x, cqsa.gaussian(30)) for x in (OFFSETS, TIMES, OFFSETS, -TIMES)]
+    assert refused == [False, True, False, True]
+
+
+def test_each_coordinate_has_its_own_bandwidth():
     points = np.stack([OFFSETS, TIMES], axis=1)
-    assert not warnings_of(points, points, cqsa.gaussian([1e-3, 1e9]))
-    assert warnings_of(points, points, cqsa.gaussian([1e9, 30]))
+    assert not refusal(points, points, cqsa.gaussian([1e-3, 1e9]))
+    assert "2^53" in refusal(points, points, cqsa.gaussian([1e9, 30]))
 
 
-def test_points_that_the_call_does_not_round_are_not_reported(warnings_of):
+def test_points_that_the_call_does_not_round_are_accepted():
     for points in (TIMES.astype("float64"), 2**53 - OFFSETS):
-        assert not warnings_of(points, points, cqsa.gaussian(30))
+        assert not refusal(points, points, cqsa.gaussian(30))
 
 
-def test_either_input_in_any_form(warnings_of, tmp_path):
+def test_either_input_in_any_form(tmp_path):
     with h5py.File(tmp_path / "x.h5", "w") as file:
         file.create_dataset("late", data=np.append(np.arange(5000), TIMES[0] + np.arange(5000)), compression="gzip")
     one_head = np.stack([OFFSETS, TIMES])[:, :, None]
     for keys in (TIMES.astype(">u8"), TIMES.tolist(), f"{tmp_path}/x.h5:/late"):
-        [message] = warnings_of(np.zeros(3), keys, cqsa.gaussian(30))
-        assert message.startswith("k ")
-    [message] = warnings_of(one_head, OFFSETS, cqsa.gaussian(30))
-    assert message.startswith("q ")
+        message = refusal(np.zeros(3), keys, cqsa.gaussian(30))
+        assert message.startswith("k: its integers")
+    message = refusal(one_head, OFFSETS, cqsa.gaussian(30))
+    assert message.startswith("q: its integers")
 
 
 @pytest.mark.parametrize(
@@ -67,15 +97,16 @@ def test_either_input_in_any_form(warnings_of, tmp_path):
     ],
     ids=["top_k", "backward", "backward to a file", "durable backward"],
 )
-def test_other_operations_warn_once(warnings_of, operation, tmp_path, monkeypatch):
+def test_other_operations_refuse_before_they_write(operation, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert len(warnings_of(TIMES, TIMES, cqsa.gaussian(30), operation)) == 1
+    assert "2^53" in refusal(TIMES, TIMES, cqsa.gaussian(30), operation)
+    assert not list(tmp_path.iterdir())
 
 
-def test_a_kernel_matrix_warns_once_and_names_its_own_argument(warnings_of):
+def test_a_kernel_matrix_names_its_own_argument():
     def two_products(x, y, score):
         matrix = cqsa.kernel_matrix(x, y, score=score)
         return matrix @ (matrix @ VALUES)
 
-    [message] = warnings_of(OFFSETS, TIMES, cqsa.gaussian(30), two_products)
-    assert message.startswith("y ")
+    message = refusal(OFFSETS, TIMES, cqsa.gaussian(30), two_products)
+    assert message.startswith("y: its integers")
