@@ -114,7 +114,7 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
         stack.callback(empty_netcdf_caches, inputs)
     rows = inputs.named[request.reduction.inputs[0].name]
     if request.layout is None and "q" in inputs.named:
-        _warn_of_swapped_axes(request, inputs)
+        _note_swapped_axes(request, inputs)
     if request.options.durable:
         arguments.check_durable_inputs(inputs)
         if not request.resumes:
@@ -128,18 +128,18 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     return Pass(request, inputs, rows, attention, outputs, began)
 
 
-def _warn_of_swapped_axes(request: Request, inputs: Inputs) -> None:
-    """Warn if the heads of ``q`` are probably its tokens. Such shapes are valid, so no check can refuse them."""
+def _note_swapped_axes(request: Request, inputs: Inputs) -> None:
+    """Log a remark if the heads of ``q`` may be its tokens. Such shapes are valid, so no check can refuse them."""
     _, heads, tokens, _ = inputs.q.shape
     if heads < MANY_HEADS or heads <= 8 * tokens:
         return
     order = order_advice(request, inputs)
     advice = query_order_advice(request, inputs) if order is None else order.spelled(_in_words)
-    logger.warning("q is read as %d heads of %s%s", heads, counted(tokens, "token"), f". {advice}" if advice else "")
+    logger.info("q is read as %d heads of %s%s", heads, counted(tokens, "token"), f". {advice}" if advice else "")
 
 
 def _in_words(choice: Named) -> str:
-    """Return a setting as words that suit both Python and the command line, which does not spell warnings."""
+    """Return a setting as words that suit both Python and the command line, which does not spell log messages."""
     return f"the {choice.name} {choice.value}" if isinstance(choice, Choice) else str(choice)
 
 

@@ -523,10 +523,12 @@ def test_data_sets_in_groups_are_opened_by_their_path(folder):
 
 
 def test_tokens_that_are_taken_for_heads_are_said(caplog):
+    caplog.set_level("INFO", "cqsa_arrays")
     x = np.ones((3000, 2, 4), "f4")
     cqsa.plan(x, x, x, layout="nhd")
     assert caplog.messages == []
     cqsa.plan(x, x, x)
+    assert caplog.records[0].levelname == "INFO"
     assert caplog.messages[0].startswith("q is read as 3000 heads of 2 tokens. If the tokens come before the heads")
 
 

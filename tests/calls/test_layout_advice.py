@@ -14,6 +14,15 @@ DIM = 8
 BATCH_AXES = (), (1,), (2,), (2, 3), (1, 1), (2, 1, 2)
 
 
+@pytest.fixture(autouse=True)
+def log_remarks(caplog):
+    caplog.set_level("INFO", "cqsa_arrays")
+
+
+def remarks(caplog):
+    return [message for message in caplog.messages if message.startswith("q is read as")]
+
+
 def scores_of(q, k):
     """Return the scores in float64. The arrays have their tokens before their heads, and the scores after them."""
     keys = k.repeat(q.shape[-2] // k.shape[-2], -2)
@@ -92,33 +101,33 @@ def test_the_advice_of_an_error_works(tmp_path):
     assert reached.keys() == {"nhd", "bnhd", "swapaxes", "open", "open and swapaxes"}
 
 
-def test_the_advice_of_the_warning_works(tmp_path, caplog):
+def test_the_advice_of_the_remark_works(tmp_path, caplog):
     reached = Counter()
     for arrays, given in cases(tmp_path, [1024, 1056]):
         caplog.clear()
         cqsa.plan(**given, device="cpu")
-        [message] = caplog.messages
+        [message] = remarks(caplog)
         kind, arguments = followed(message, given)
         result = cqsa.attention(**arguments, device="cpu")
-        assert caplog.messages == [message]
+        assert remarks(caplog) == [message]
         np.testing.assert_allclose(tokens_first(result, message), reference(**arrays), atol=1e-12)
         reached[kind] += 1
     assert reached.keys() == {"nhd", "bnhd", "swapaxes", "open", "open and swapaxes"}
 
 
-def test_the_warning_if_only_q_has_its_tokens_first(caplog):
+def test_the_remark_if_only_q_has_its_tokens_first(caplog):
     arrays = drawn(np.random.default_rng(0), (), 1024)
     given = {"q": arrays["q"], "k": arrays["k"].swapaxes(0, 1), "v": arrays["v"].swapaxes(0, 1)}
     cqsa.plan(**given, device="cpu")
-    [message] = caplog.messages
+    [message] = remarks(caplog)
     result = cqsa.attention(**followed(message, given)[1], device="cpu")
     np.testing.assert_allclose(tokens_first(result, message), reference(**arrays), atol=1e-12)
 
 
-def test_the_warning_has_no_advice_if_no_other_order_fits(caplog):
+def test_the_remark_has_no_advice_if_no_other_order_fits(caplog):
     k = np.ones((4, 50, DIM))
     cqsa.plan(np.ones((1024, 3, DIM)), k, k, device="cpu")
-    assert caplog.messages == ["q is read as 1024 heads of 3 tokens"]
+    assert remarks(caplog) == ["q is read as 1024 heads of 3 tokens"]
 
 
 @pytest.mark.parametrize("batch", [(), (2,)])
@@ -180,14 +189,14 @@ def test_all_operations_accept_what_they_advise(operation, queries, batch, caplo
         messages = [refusal(function, **given)]
     else:
         plan(**given, device="cpu")
-        messages = list(caplog.messages)
+        messages = remarks(caplog)
     assert messages
     for message in messages:
         caplog.clear()
         kind, arguments = followed(message, given)
         assert kind == ("bnhd" if len(batch) == 1 else "swapaxes")
         plan(**arguments, device="cpu")
-        assert not caplog.messages
+        assert not remarks(caplog)
 
 
 @pytest.mark.parametrize("queries", [5, 1024])

@@ -159,7 +159,8 @@ def test_the_kernels_of_other_reductions_are_tested(probes, sabotage, source, ol
         call(*map(cupy.asarray, ARRAYS))
 
 
-def test_an_inconclusive_probe_warns_once_and_clears_no_other_numbers(probes, caplog):
+def test_an_inconclusive_probe_is_logged_once_and_clears_no_other_numbers(probes, caplog):
+    caplog.set_level("INFO", "cqsa_arrays")
     x = np.full((70, 64), 30, "f2")
     for score in [lambda product: np.log(product - 5000)] * 2 + [lambda product: np.log(product - -1000)]:
         assert_close(cqsa.attention(x, x, x, score=score), x)

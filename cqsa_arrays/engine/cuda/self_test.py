@@ -130,7 +130,7 @@ def _self_test(spec: ProbeSpec, variants: tuple[Variant, ...], trial: Trial) -> 
     code = tuple(load(variant, index).digest for variant in variants)
     name = f"the kernel {' with '.join(variant.source for variant in variants)} for {variants[0].element}"
     if not _run_trial(name, code, (spec.head_dim, spec.value_dim), variants[0].options, trial):
-        logger.warning(
+        logger.info(
             "the self-test of %s is inconclusive: the score is undefined or too sensitive for its random data."
             " Compare some rows of the result with the CPU.", variants[0].source,
         )  # fmt: skip
