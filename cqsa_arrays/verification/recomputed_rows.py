@@ -11,7 +11,7 @@ import numpy as np
 from ..calls.options import Options
 from ..calls.passes import planned_passes
 from ..calls.prepare import prepared
-from ..calls.request import Request
+from ..calls.request import CallState, Request
 from ..calls.run import compute
 from ..engine import Inputs
 from ..engine.missing_rows import filled_queries, missing_value
@@ -95,7 +95,7 @@ def recompute(
     reduction = Verified.of(reduction).of_rows(rows) or reduction  # None if positions do not matter to it
     request = Request(
         reduction=reduction, attention=attention, device=device, dtype=dtype, inputs_are_matched=True,
-        options=Options(progress=False),
+        options=Options(progress=False), state=CallState(has_implied_dtype=True),
     )  # fmt: skip
     results: dict[str, Any] = {}  # the outputs of the passes so far, which later passes read
     for planned in planned_passes(request.with_arrays(given), None):

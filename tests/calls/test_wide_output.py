@@ -8,6 +8,7 @@ from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import open_inputs
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 X = np.random.default_rng(0).standard_normal((40, 4)).astype("float32")
 WIDE = X.astype("float64")
@@ -95,6 +96,7 @@ FILE_CALLS = {
 def test_verify_fails_an_output_with_the_digits_of_float32(name):
     FILE_CALLS[name](dtype="float64", out="out.h5")
     assert cqsa.verify("out.h5").passed
+    assert compare_with_device("out.h5", "cpu").passed
     with h5py.File("out.h5", "r+") as file:
         dataset = file.get(name, file.get("out"))
         dataset[...] = dataset[...].astype("float32")
@@ -117,3 +119,4 @@ def test_a_job_that_has_begun_in_float32_ends_so_and_verifies(name, repeats_call
     result = FILE_CALLS[name](dtype="float64", out="out.h5", options=JOB) if repeats_call else cqsa.resume("out.h5")
     assert 1e-9 < error(result, FILE_CALLS[name](dtype="float64")) < 1e-4
     assert cqsa.verify("out.h5").passed
+    assert compare_with_device("out.h5", "cpu").passed
