@@ -81,8 +81,8 @@ def linear_attention(
     layout, memory, device : optional
         As for `attention`.
     dtype : dtype_like, optional
-        The dtype of the result. The default is the dtype of the inputs. Inputs of float64 are computed in float64, and
-        narrower floats in float32.
+        The dtype of the result. The default is the dtype of the inputs. The arithmetic is float64 if the inputs or
+        ``dtype`` are, and otherwise float32.
     out : array or path, optional
         An array to fill, or the path of a new file, as for `attention`. A file contains the result as /out.
     options : Options, optional
