@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from .bandwidth_order import check_bandwidth_order
-from .doubtful_arrays import warn_of_doubtful_arrays
 from .large_integers import points_among, refuse_rounded_points
 from .masks import refuse_missing_batch
 from .query_columns import refuse_query_columns
@@ -21,7 +20,6 @@ def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
     checked = passes[-1]
     request = checked.request
     check_stored_values(checked)
-    warn_of_doubtful_arrays(request.arrays)
     refuse_missing_batch(request, checked.inputs)
     refuse_query_columns(call, checked)
     if call.score is not None:
