@@ -176,7 +176,7 @@ def test_commits_do_not_list_a_million_chunks(monkeypatch):
 
 def test_broadcasting_and_comparing_keep_the_meaning():
     bias = np.ma.masked_equal(IDS[:, None] * 1.0, 1)
-    assert_close(cqsa.attention(Q, K, V, bias=bias), dense(Q, K, V, bias=bias.filled(np.nan)))
+    assert_close(cqsa.log_sum_exp(Q, K, bias=bias), cqsa.log_sum_exp(Q, K) + bias.filled(np.nan)[:, 0])
     with pytest.raises(cqsa.ArgumentError, match="masked elements"):
         cqsa.compare(lazy(bias), bias.data)
     with pytest.raises(cqsa.ArgumentError, match="scale_factor"):
