@@ -16,16 +16,18 @@ from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..storage import DiskArray
 from ..storage.grids.patches import Patches
-from ..storage.layout import parse_layout
+from ..storage.layout import LAYOUTS, parse_layout
 from ..storage.opening.named import with_unwanted_matches_marked
 from ..storage.stored_array import JOINED
 from ..system.earlier_releases import Quirks, misread_job_error
 from ..system.errors import ArgumentError
+from .large_integers import points_among, refuse_rounded_points
 from .misread_values import misread_values
 from .parts import takes_call_layout
 from .passes import check_call
 from .prepare import checked_request
 from .request import Request, unfinished_call
+from .unapplied_types import check_stored_values
 
 RecordedArrays = Mapping[str, DiskArray | Patches]
 
@@ -76,7 +78,9 @@ def _check_as_new_call(
     )
     request = request.with_arrays({name: _as_new(array, name, records[name]) for name, array in arrays.items()})
     with ExitStack() as stack:
-        check_call(checked_request(request), stack, compares_devices=False)
+        passes = check_call(checked_request(request), stack, compares_devices=False)
+        check_stored_values(passes[-1])
+        refuse_rounded_points(attention.score, points_among(passes[-1].inputs.named))
 
 
 def _common_layout(reduction: Reduction, records: Mapping[str, KnownInput]) -> str | None:
@@ -85,7 +89,7 @@ def _common_layout(reduction: Reduction, records: Mapping[str, KnownInput]) -> s
     if any(records[name].patches is not None for name in names):
         return None
     layouts = {records[name].layout for name in names}
-    return layouts.pop() if len(layouts) == 1 else None
+    return layouts.pop() if len(layouts) == 1 and layouts <= set(LAYOUTS) else None
 
 
 def _as_new(array: DiskArray | Patches, name: str, record: KnownInput) -> DiskArray | Patches:

@@ -26,7 +26,7 @@ from ..storage.layout import NO_LAYOUT, PAIR_INPUTS, TOKENS_FIRST, Layout, parse
 from ..storage.libraries.host import base_memmap
 from ..storage.libraries.places import FileRegion, places_behind
 from ..storage.metadata.conventions import library_of
-from ..storage.opening.adapters import EarlierInput, as_source, check_open, is_dataset
+from ..storage.opening.adapters import as_source, check_open, is_dataset
 from ..system.errors import ArgumentError, CqsaError
 from ..system.wording import type_phrase
 from .copies import Copies, check_copyable, is_copied
@@ -45,9 +45,6 @@ def with_files_opened(request: Request) -> Request:
         if is_copied(array):
             check_copyable(array, argument)
             return array
-        if isinstance(array, EarlierInput):  # workers apply the quirks of a job themselves
-            layout = layout or array.layout
-            array = array.array
         if argument in PAIR_INPUTS and request.k is not None:
             _refuse_vector_of_queries(array, argument)
         # A place is the name of an array in a file, such as "x.h5:/q".

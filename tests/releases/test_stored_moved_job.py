@@ -1,11 +1,13 @@
 """What a release has moved from the CPU to a GPU is still verified with the tolerances of a GPU."""
 
 import h5py
-from support.release_marks import by_release
+import pytest
 
 import cqsa_arrays as cqsa
 
-pytestmark = by_release("299b0d4", "ccb3ea6", "ebf2623")
+pytestmark = pytest.mark.parametrize(
+    "release", [*(pytest.param(release, marks=pytest.mark.slow) for release in ("299b0d4", "ccb3ea6")), "ebf2623"]
+)
 
 
 def test_the_output_verifies_only_because_it_names_the_gpu(unpack, release):

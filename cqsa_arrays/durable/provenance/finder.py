@@ -21,7 +21,7 @@ from ...storage.zarr.store import is_store
 from ...system.caches import lazy_attribute
 from ...system.disks import absolute_path, unambiguous_path
 from ...system.earlier_releases import NO_QUIRKS, Quirks, misread_job_error, misread_output_error
-from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.errors import START_OVER, ArgumentError, CqsaError, StorageError
 from ...system.wording import Call, Phrase, type_phrase
 from ..opening import read_job
 from ..records.call_record import unfinished_passes
@@ -100,7 +100,7 @@ class Finder:
                 first_error = StorageError(
                     f"{name}: {place} has changed since {since}"
                     f" ({differences_text(different)}). If the original data is in another file, name it: ",
-                    self._how_to_name(name, stored),
+                    self._how_to_name(name, stored), self._advice_if_misread(),
                 )  # fmt: skip
         if first_error is not None:
             raise first_error
@@ -109,6 +109,13 @@ class Finder:
             f"{name}: the input {stored.dataset} of {self.out} was not found. There is no {what}"
             f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._how_to_name(name, stored),
         )  # fmt: skip
+
+    def _advice_if_misread(self) -> Phrase:
+        """Return what to do about an input that only seems changed, because it is no longer read as it was."""
+        if not self._quirks.is_before_0_11:
+            return Phrase.of("")
+        remedy = START_OVER if self.command == "resume" else "Compute it again."
+        return Phrase.of(" If it has not changed, an earlier release has misread it. ", remedy)
 
     def _candidates(self, stored: KnownInput) -> list[str]:
         """Paths to try: relative to the output (also with links resolved), as given, and the old absolute path.
@@ -133,9 +140,14 @@ class Finder:
             dataset_in, path, dataset, layout=stored.opening_layout, locking=self.locking,
             argument=stored.opening_argument(name), follow_links=stored.virtual,
         )  # fmt: skip
+        if not self._quirks.is_before_0_11:
+            return self._as_recorded(name, open_array(), stored)
         array = open_array(undecoded=True)
-        if array.stored.ignored_encoding and not self._quirks.ignores_encodings:
-            array = open_array()
+        if not (array.stored.ignored_encoding and self._quirks.ignores_encodings):
+            try:
+                array = open_array()
+            except ArgumentError as refusal:  # the array is there, so its meaning is at fault
+                raise self._misread_error(str(refusal).removesuffix(".")) from refusal
         return self._as_recorded(name, array, stored)
 
     def _open_parts(self, name: str, folder: str, stored: KnownInput) -> DiskArray:
@@ -192,8 +204,11 @@ class Finder:
         short = next((file for file in array.stored.files if file.written_shape is not None), None)
         if short is None or not (self._quirks | stored.quirks).ignores_unwritten_records:
             return
+        raise self._misread_error(f"{name}: the unwritten records of {short.place} were left out")
+
+    def _misread_error(self, fault: str) -> StorageError:
         error_of = misread_job_error if self.command == "resume" else misread_output_error
-        raise error_of(self.out, f"{name}: the unwritten records of {short.place} were left out")
+        return error_of(self.out, fault)
 
     def _open_named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a dataset is opened at the recorded dataset."""

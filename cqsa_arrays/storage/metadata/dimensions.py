@@ -17,7 +17,7 @@ from ..libraries.dask_arrays import dask_array_in, loaded
 from ..libraries.dataset_names import name_in_file
 from ..libraries.sliced import is_frame
 from ..libraries.views import viewed_dataset
-from ..opening.adapters import EarlierInput, is_dataset
+from ..opening.adapters import is_dataset
 from ..opening.inspection import opened
 from ..source import TokenSource
 from ..stored_array import HDF5_KINDS
@@ -159,8 +159,6 @@ def stored_labels_of(array: Any) -> list[StoredLabels | None]:
     """
     if isinstance(array, DiskArray):
         return array.labels()
-    if isinstance(array, EarlierInput):
-        return [] if array.quirks.skips_label_checks else stored_labels_of(array.array)
     variable = file_variable(array)
     if variable is None:
         return []

@@ -13,7 +13,6 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.recipes import has_labels
-from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
 from ...system.wording import type_phrase
@@ -61,23 +60,6 @@ class MatchedArray:
     array: Any
     layout: Layout
     positions: Mapping[str, np.ndarray]
-
-
-@dataclass(frozen=True, slots=True)
-class EarlierInput:
-    """An open ``array`` in a job that an earlier release began. It is read with the ``quirks`` of that release.
-
-    A ``layout`` replaces the one that the array states.
-    """
-
-    array: Any
-    dimensions: tuple[Any, ...] | None
-    quirks: Quirks
-    layout: Layout | None = None
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return tuple(self.array.shape)
 
 
 def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> TokenSource:
