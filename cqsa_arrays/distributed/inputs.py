@@ -118,7 +118,7 @@ def _refuse_vector_of_queries(array: Any, argument: str) -> None:
         if "d" in source.layout.name:
             return
     found = "an open vector whose attribute layout puts it along the queries"
-    remedy = "To apply it to the keys, pass its name. For the queries, save it as a column of shape (N, 1)."
+    remedy = "To apply it to the keys, pass its name."
     raise ArgumentError(argument, found, "its name, on a cluster", remedy, sentence=f"it is {found}")
 
 

@@ -71,7 +71,7 @@ def test_drawn_requests_agree_on_all_routes(seed, caplog):
         request = draw_request(seed, files)
         values, warnings = outcome(local, request.arrays, request.keywords, caplog)
         assert_close(values, request.expected)
-        assert bool(warnings) == ("shifted labels" in request.features)
+        assert warnings == []
 
         for route in (pickled, resumed, on_cluster):
             if route is on_cluster and request.is_reordered:
@@ -80,7 +80,7 @@ def test_drawn_requests_agree_on_all_routes(seed, caplog):
                 continue
             values, route_warnings = outcome(route, request.arrays, request.keywords, caplog)
             assert_close(values, request.expected)
-            assert route_warnings == warnings * (2 if route is resumed else 1), route.__name__
+            assert route_warnings == [], route.__name__
         assert request.is_reordered or cqsa.verify("cluster.h5", rows=4).passed
 
 
@@ -195,8 +195,8 @@ def test_an_open_result_as_a_vector_of_the_keys(caplog):
 
     cqsa.column_sums(X, X, out="sums.h5")
     with h5py.File("sums.h5") as file:  # its layout holds, which a name could not tell the workers
-        local([X] * 3, {"bias": file["sums"]})
-        assert "these apply to the queries" in caplog.text
+        with pytest.raises(cqsa.ArgumentError, match="would apply to the queries"):
+            local([X] * 3, {"bias": file["sums"]})
         with pytest.raises(cqsa.ArgumentError, match="To apply it to the keys, pass its name"):
             on_cluster([LABELLED] * 3, {"bias": file["sums"]})
     assert_close(
@@ -204,13 +204,15 @@ def test_an_open_result_as_a_vector_of_the_keys(caplog):
     )
 
 
-def test_a_job_keeps_the_layout_that_replaced_that_of_a_zarr_array():
+def test_a_job_does_not_go_on_with_another_layout_of_a_zarr_array():
     x = X.reshape(10, 3, 4)
     arrays = [zarr.create_array("x.zarr", data=x, attributes={"layout": "nhd"})] * 3
 
     with pytest.raises(KeyboardInterrupt):
         on_cluster(arrays, {"layout": "hnd"}, Ray(after_task=interrupt))
-    assert_close(on_cluster(arrays, {})[...], cqsa.attention(x, x, x))
+    with pytest.raises(cqsa.ArgumentError, match="repeat its arguments"):
+        on_cluster(arrays, {})
+    assert_close(on_cluster(arrays, {"layout": "hnd"})[...], cqsa.attention(x, x, x))
 
 
 def test_a_map_of_a_log_sum_exp_has_the_axes_of_any_bias():
