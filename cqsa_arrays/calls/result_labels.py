@@ -23,9 +23,6 @@ def check_result_labels(passes: Sequence[Pass], arrays: Mapping[str, Any], argum
             check_axes(axes, _result_axes(*producers[name]), argument, "the input", remedy)
 
 
-warn_of_result_labels = check_result_labels
-
-
 def _result_axes(checked: Pass, output: Output) -> list[Axis]:
     """Return the axes that a labelled result has: those of the input of its rows, and of that of its features."""
     reduction = checked.request.reduction

@@ -54,7 +54,7 @@ from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, copy_lazy_grids, prepared, wait_for_inputs
 from .request import Job, Pass, Request
-from .result_labels import warn_of_result_labels
+from .result_labels import check_result_labels
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping
@@ -89,7 +89,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         targets = disk_targets(request.out)
         if targets:
             arrays = dict(zip(request.reduction.returns, map(array_of, targets), strict=False))
-            warn_of_result_labels(passes, arrays, "out")
+            check_result_labels(passes, arrays, "out")
         else:
             results = _try_whole(request, passes, description)
             if results is not None:
