@@ -12,7 +12,6 @@ import json
 import logging
 import os
 import re
-import shlex
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -26,12 +25,14 @@ from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
+from ..storage.integrity.file_times import FileTime, restoring_command
 from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format
 from ..system.arithmetic import ceil_div
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.platforms import host
+from ..system.wording import Choice
 from .provenance.inputs import KnownInput, read_inputs
 from .provenance.watch import other_input_error
 from .records.folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
@@ -310,11 +311,12 @@ def _check_inputs(ledger: Ledger, setup: Setup) -> None:
             continue
         # Another time at the same path means that the file was written. At another path, it may be a copy.
         if stored.get("path") == now.get("path") and isinstance(begun_ns, int):
+            begun = FileTime(str(now["path"]), 0, begun_ns)
             raise StorageError(
                 f"{name}: {now['path']} was written since the job of {setup.out} began, and its record has too few"
-                " samples to notice a change. If the data are the same, set the time back: touch -d"
-                f" @{begun_ns // 10**9}.{begun_ns % 10**9:09} {shlex.quote(str(now['path']))}"
-            )
+                " samples to notice a change. Start over with ", Choice("restart", True, rare=True),
+                f". Or, if the data are the same, set the time back: {restoring_command([begun])}",
+            )  # fmt: skip
         copied.append(name)
     if copied:
         logger.warning(

@@ -138,11 +138,13 @@ def test_a_new_change_time_of_a_sampled_input_is_logged(during_the_first_pass, c
         while os.stat("k.npy").st_ctime_ns == before:
             set_the_same_mode()
 
-    for repeats, warnings in ((1, 0), (5, 1)):
+    caplog.set_level("INFO", "cqsa_arrays")
+    for repeats, remarks in ((1, 0), (5, 1)):
         np.save("k.npy", np.tile(OLD, (repeats, 1, 1)))
         during_the_first_pass(move_the_change_time)
         cqsa.layer_norm("k.npy")
-        assert caplog.text.count("its metadata changed") == warnings
+        assert caplog.text.count("its metadata changed") == remarks
+    assert all(record.levelname == "INFO" for record in caplog.records)
 
 
 def test_full_hashes_keep_a_finished_job_after_a_change_of_metadata():

@@ -124,8 +124,7 @@ def test_odd_values_end_in_one_line(name, option, command, monkeypatch) -> None:
             assert is_one_line(done, name), (value, done)
         else:
             assert done.code in (0, 1), (value, done)
-            is_ignored = name in ("verify", "resume", "lane") and option in ("--mask", "--bias")  # the job has none
-            assert ["is ignored" in line for line in done.err.splitlines()] == [True] * is_ignored
+            assert not done.err, (value, done)
         assert not IN_PYTHON.search(done.err), done.err
         Path("new.h5").unlink(missing_ok=True)
 

@@ -116,7 +116,7 @@ def test_a_partial_check_says_that_it_takes_a_sample(command, warnings_of):
     assert f"compared a sample of {rows} of 1,200 rows in all places together" in str(report)
     assert not warnings_of(verify_partial, "out.h5")
     outcome = command("verify out.h5 --partial --rows all --quiet")
-    assert (outcome.code, "only a sample" in outcome.err) == (0, True)
+    assert (outcome.code, "only a sample" in outcome.err) == (2, True)
 
 
 @pytest.mark.parametrize("begin", [ATTEND, "column-sums --q x.npy --k x.npy -o out.h5 --device cpu --quiet"])
@@ -138,7 +138,7 @@ def test_an_older_result_is_checked_with_a_warning(begin, command):
     assert command(lines[0]).err == ""
 
 
-# The keywords of a call, those of its check, and what the warning says that the call has lacked.
+# The keywords of a call, those of its check, and what the refusal says that the call has lacked.
 UNUSED = [
     ({}, {"mask": cqsa.causal()}, "no mask,"),
     ({}, {"mask": "missing.npy"}, "no mask,"),
@@ -159,50 +159,57 @@ UNUSED = [
 
 
 @pytest.mark.parametrize(("call", "given", "lack"), UNUSED)
-def test_a_mask_or_bias_that_the_call_never_had_gives_a_warning(call, given, lack, caplog):
+def test_a_mask_or_bias_that_the_call_never_had_is_refused(call, given, lack):
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*FILES, **call, out="out.h5", options=cqsa.Options(durable=True, lanes=3, max_time=0))
     for function in (cqsa.run_lane, verify_partial, cqsa.resume, cqsa.resume, cqsa.run_lane, cqsa.verify):
-        caplog.clear()
-        function("out.h5", **given)
-        warnings = [message for message in caplog.messages if "is ignored" in message]
-        assert [lack in warning for warning in warnings] == ([True] if lack else []), function
+        if lack:
+            with pytest.raises(cqsa.ArgumentError, match=f"had {lack}.*Leave it out"):
+                function("out.h5", **given)
+        outcome = function("out.h5", **({} if lack else given))
+    assert outcome.passed
 
 
-def test_commands_warn_of_a_mask_too(command):
+def test_commands_refuse_a_mask_too(command):
     command(f"{ATTEND} --lanes 2 --prepare")
     for name in ("lane", "resume", "resume", "verify"):
         outcome = command(f"{name} out.h5 --mask m.npy --quiet")
-        assert (outcome.code, outcome.err.count("the mask is ignored")) == (0, 1)
+        assert (outcome.code, outcome.err.count("had no mask")) == (2, 1)
+        assert command(f"{name} out.h5 --quiet").code == 0
 
 
-def test_the_cells_that_a_fill_hides_are_no_mask_of_the_call(warnings_of):
+def test_the_cells_that_a_fill_hides_are_no_mask_of_the_call():
     np.save("map.npy", np.where(np.eye(12) > 0, np.nan, 1.0))
     patches = cqsa.patches("map.npy", 3, fill=0)
     cqsa.attention(patches, patches, cqsa.patches("map.npy", 1), out="out.h5")
-    [warning] = warnings_of(cqsa.verify, "out.h5", mask=None, bias=None, inputs={"mask": "map.npy"})
-    assert "had no mask," in warning
+    with pytest.raises(cqsa.ArgumentError, match="had no mask,"):
+        cqsa.verify("out.h5", mask=None, bias=None, inputs={"mask": "map.npy"})
+
+
+def assert_is_not_compared(pair):
+    with pytest.raises(cqsa.ArgumentError, match="with itself"):
+        cqsa.compare(*pair)
 
 
 @pytest.mark.parametrize("extension", FORMATS)
-def test_an_output_that_is_compared_with_itself_gives_a_warning(extension, warnings_of):
+def test_an_output_is_not_compared_with_itself(extension, warnings_of):
     path = f"a.{extension}"
     first = cqsa.attention_backward(*FILES, "x.npy", out=path)
     second = cqsa.attention_backward(*FILES, "x.npy", out=f"other.{extension}")
     for pair in ((path, f"./{path}"), (first[0], f"{path}:/dq"), (first, tuple(pickle.loads(pickle.dumps(first))))):
-        [warning] = warnings_of(cqsa.compare, *pair)
-        assert "with itself" in warning
+        assert_is_not_compared(pair)
     assert not warnings_of(cqsa.compare, path, f"other.{extension}")
     assert not warnings_of(cqsa.compare, first, second)
 
 
-def test_an_array_that_is_compared_with_itself_gives_a_warning(warnings_of):
+def test_an_array_is_not_compared_with_itself(warnings_of):
     statistics = cqsa.statistics(X, X, X)
     with h5py.File("two.h5", "w") as file:
         file["a"] = file["b"] = np.ones((4, 4))
     zarr.create_array("x.zarr", data=X)
     same = [(X, X), (X, X[...]), (statistics, statistics), ("x.npy", cqsa.open("./x.npy")), ("x.zarr", "./x.zarr")]
-    assert [len(warnings_of(cqsa.compare, *pair)) for pair in same] == [1] * len(same)
+    for pair in same:
+        assert_is_not_compared(pair)
     ones = np.ones((4, 4))
     stored = cqsa.open("two.h5:/a")
     for pair in (("two.h5:/a", "two.h5:/b"), (stored, stored.T), (X, X.copy()), (ones, ones.T), (ones[:2], ones[2:])):
@@ -307,23 +314,32 @@ def test_the_advice_for_an_input_that_was_in_memory_works():
         cqsa.verify("out.h5", q="x.npy", k=X)
 
 
-@pytest.mark.parametrize(
-    ("is_durable", "is_edited", "age_s", "hashes", "warnings"),
-    [(True, True, 5, 1, 1), (True, False, 5, 1, 0), (True, True, -5, 0, 0), (False, True, 5, 0, 0)],
-)
-def test_a_pass_hashes_only_newer_inputs(is_durable, is_edited, age_s, hashes, warnings, warnings_of, monkeypatch):
-    x = np.random.default_rng(0).standard_normal((100_000, 4), "float32")
-    np.save("x.npy", x)
-    cqsa.attention(*FILES, mask=cqsa.window(3, 0), out="out.h5", options=cqsa.Options(durable=is_durable))
-    x[15_100, 0] += is_edited
-    np.save("x.npy", x)
-    os.utime("x.npy", (os.stat("out.h5").st_mtime + age_s,) * 2)
+def attend_long(**options):
+    return cqsa.attention(*FILES, mask=cqsa.window(3, 0), out="out.h5", options=cqsa.Options(**options))
+
+
+@pytest.mark.parametrize(("is_durable", "age_s", "hashes"), [(True, 5, 1), (True, -5, 0), (False, 5, 0)])
+def test_a_pass_hashes_only_newer_inputs(is_durable, age_s, hashes, warnings_of, monkeypatch):
+    attend_long(durable=is_durable)
+    os.utime("out.h5", (os.stat("x.npy").st_ctime - age_s,) * 2)
     described = []
     original = changed_inputs._describe
     monkeypatch.setattr(changed_inputs, "_describe", lambda *one: described.append(one) or original(*one))
-    messages = warnings_of(cqsa.verify, "out.h5", rows=4)
+    assert not warnings_of(cqsa.verify, "out.h5", rows=4)
     assert len(described) == hashes
-    assert ["has another hash" in message for message in messages] == [True] * warnings
+
+
+@pytest.mark.parametrize("age_s", [5, -5])  # a file that is moved into place keeps its older time
+def test_a_sample_does_not_pass_a_result_whose_input_has_another_hash(age_s):
+    np.save("x.npy", np.random.default_rng(0).standard_normal((100_000, 4), "float32"))
+    attend_long(durable=True)
+    np.load("x.npy", "r+")[15_100, 0] += 1
+    os.utime("out.h5", (os.stat("x.npy").st_ctime - 1,) * 2)
+    os.utime("x.npy", (os.stat("out.h5").st_mtime + age_s,) * 2)
+    with pytest.raises(cqsa.StorageError, match=r"has another hash.*Compute the result again"):
+        cqsa.verify("out.h5", rows=4)
+    attend_long(durable=True, overwrite=True)
+    assert cqsa.verify("out.h5", rows=4).passed
 
 
 def test_an_interrupted_watch_exits_with_130(command, monkeypatch):

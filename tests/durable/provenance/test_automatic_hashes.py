@@ -25,7 +25,6 @@ from support.cases.edited_inputs import (
     in_npy,
     in_parts,
     in_zarr,
-    make_hashing_costly,
     make_newer,
     options,
     stop_early,
@@ -138,14 +137,26 @@ def test_an_edit_of_a_mask_or_bias_is_refused(argument, dtype):
 
 @pytest.mark.parametrize("call", [attend, backward])
 @pytest.mark.parametrize(("store", "file_count"), [(in_hdf5, 1), (in_zarr, 1), (in_parts, 2)])
-def test_files_are_hashed_once_and_again_only_if_they_were_touched(call, store, file_count, hashed):
+def test_files_are_hashed_once_in_each_run(call, store, file_count, hashed):
     x = store(values())
     stop_early(partial(call, x.argument))
-    stop_early(partial(call, x.argument))
     assert len(hashed) == file_count
+    stop_early(partial(call, x.argument))
+    assert len(hashed) == 2 * file_count
     make_newer(x.file)
     call(x.argument, options())
-    assert len(hashed) == 2 * file_count
+    assert len(hashed) == 3 * file_count
+
+
+@pytest.mark.parametrize("call", [attend, backward])
+def test_an_edit_is_refused_although_its_time_is_set_back(call):
+    x = in_npy(values())
+    stop_early(partial(call, x.argument))
+    before = os.stat(x.file)
+    x.store(TOKEN, 1000)
+    os.utime(x.file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    with pytest.raises(cqsa.StorageError, match=REFUSAL):
+        cqsa.resume("out.h5")
 
 
 @pytest.mark.parametrize("call", [attend, backward])
@@ -205,24 +216,6 @@ def test_a_full_check_may_use_the_hashes(call):
     x.store(TOKEN, 1000)
     with pytest.raises(cqsa.StorageError, match="differences: values"):
         cqsa.verify("out.h5", rows=4, check_inputs="full")
-
-
-@pytest.mark.parametrize(("call", "store"), [(attend, in_npy), (attend, in_parts), (backward, in_zarr)])
-def test_a_job_without_hashes_warns_once_of_a_new_time_and_goes_on(call, store, monkeypatch, caplog, hashed):
-    x = store(values())
-    with monkeypatch.context() as patch:
-        make_hashing_costly(patch)
-        stop_early(partial(call, x.argument))
-    os.chmod(x.file, 0o700)  # moves only the change time
-    stop_early(partial(call, x.argument))
-    assert not caplog.messages
-    x.edit(TOKEN, 1000)
-    cqsa.resume("out.h5")
-    [warning] = caplog.messages
-    assert "q (" in warning
-    assert "zarr.json" not in warning
-    assert "the modification time has changed since the job of" in warning
-    assert not hashed
 
 
 @pytest.mark.parametrize(("limit_bytes", "expected"), [(1000, {"k", "v"}), (4000, {"q", "k", "v"})])

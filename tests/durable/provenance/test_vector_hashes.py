@@ -1,5 +1,7 @@
 """The sample of a long mask or bias of the keys is all of it, and no call relies on the hash of an earlier call."""
 
+import os
+
 import numpy as np
 import pytest
 from support.cases.dense import assert_close, dense
@@ -79,4 +81,13 @@ def test_a_call_hashes_a_vector_a_few_times_however_many_lanes_it_computes(monke
     counts["verify"] = count(cqsa.verify, "out.h5", rows=4)
     counts["job"] = count(run, overwrite=True)
     counts["gradients"] = count(run, cqsa.attention_backward, overwrite=True)
-    assert counts == {"begin": 1, "lane": 2, "resume": 2, "verify": 1, "job": 1, "gradients": 5}
+    assert counts == {"begin": 1, "lane": 0, "resume": 2, "verify": 1, "job": 1, "gradients": 2}
+
+
+def test_a_lane_hashes_a_vector_whose_time_has_changed():
+    np.save("vector.npy", np.zeros(KEYS, "f4"))
+    stop()
+    np.load("vector.npy", "r+")[KEYS // 2] = 1
+    os.utime("vector.npy", (1e9, 1e9))
+    with pytest.raises(cqsa.StorageError, match="has changed"):
+        cqsa.run_lane("out.h5")

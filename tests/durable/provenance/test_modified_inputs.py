@@ -1,0 +1,144 @@
+"""A job that has no full hash of an input refuses it once the time of its file has changed."""
+
+import os
+import shutil
+import subprocess
+from functools import partial
+
+import h5py
+import numpy as np
+import pytest
+import xarray as xr
+import zarr
+from support.cases.edited_inputs import (
+    FILES,
+    TOKENS,
+    attend,
+    backward,
+    in_hdf5,
+    in_memory_map,
+    in_npy,
+    in_parts,
+    in_zarr,
+    make_hashing_costly,
+    make_newer,
+    options,
+    stop_early,
+    unsampled_token,
+    values,
+)
+from support.systems import needs_posix
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.durable import InputWatch
+
+pytestmark = pytest.mark.usefixtures("here")
+TOKEN = unsampled_token()
+REFUSAL = r"the modification time of .* has changed .*restart=True.*touch -d"
+
+
+@pytest.fixture(autouse=True)
+def without_hashes(monkeypatch):
+    make_hashing_costly(monkeypatch)
+
+
+def assert_is_attention_of(x, result):
+    np.testing.assert_allclose(result, cqsa.attention(x, x, x), atol=1e-5)
+
+
+@pytest.mark.parametrize("store", FILES)
+def test_an_edit_is_refused_on_every_route_until_the_job_starts_over(store):
+    x = store(values())
+    stop_early(partial(attend, x.argument))
+    x.edit(TOKEN, 2)
+    for route in (partial(attend, x.argument, options()), partial(cqsa.resume, "out.h5")):
+        with pytest.raises(cqsa.StorageError, match=REFUSAL):
+            route()
+    with pytest.raises(cqsa.StorageError, match=REFUSAL):
+        cqsa.run_lane("out.h5")
+    edited = values()
+    edited[TOKEN] = 2
+    assert_is_attention_of(edited, attend(x.argument, options(restart=True)))
+
+
+@needs_posix("touch")
+@pytest.mark.parametrize(("call", "store"), [(attend, in_npy), (attend, in_parts), (backward, in_zarr)])
+def test_the_advised_command_lets_the_same_data_through(call, store, caplog, hashed):
+    x = store(values())
+    stop_early(partial(call, x.argument))
+    os.chmod(x.file, 0o700)  # moves only the change time
+    stop_early(partial(call, x.argument))
+    make_newer(x.file)
+    with pytest.raises(cqsa.StorageError, match=REFUSAL) as refusal:
+        cqsa.resume("out.h5")
+    subprocess.run(str(refusal.value).partition("set the time back: ")[2], shell=True, check=True)
+    cqsa.resume("out.h5")
+    assert cqsa.verify("out.h5").passed
+    assert not caplog.messages
+    assert not hashed
+
+
+def test_a_copy_passes_on_its_samples_but_the_moved_file_does_not():
+    x = in_npy(values())
+    stop_early(partial(attend, x.argument))
+    shutil.copy("x.npy", "copy.npy")
+    make_newer("copy.npy")
+    x.edit(TOKEN, 1000)
+    os.rename("x.npy", "moved.npy")
+    with pytest.raises(cqsa.StorageError, match=REFUSAL):
+        cqsa.resume("out.h5", **dict.fromkeys("qkv", "moved.npy"))
+    assert_is_attention_of(values(), cqsa.resume("out.h5", **dict.fromkeys("qkv", "copy.npy")))
+
+
+@pytest.mark.parametrize(
+    ("store", "opened"),
+    [
+        (in_npy, lambda: np.load("x.npy", "r")),
+        (in_hdf5, lambda: h5py.File("x.h5")["x"]),
+        (in_hdf5, lambda: xr.open_dataset("x.h5", engine="h5netcdf", phony_dims="sort")["x"]),
+        (in_zarr, lambda: zarr.open_array("x.zarr", mode="r")),
+    ],
+)
+def test_the_file_behind_an_open_array_counts(store, opened):
+    x = store(values())
+    call = partial(attend, opened())
+    stop_early(call)
+    make_newer(x.file)
+    with pytest.raises(cqsa.StorageError, match=REFUSAL):
+        call(options())
+
+
+@pytest.mark.parametrize(("argument", "dtype"), [("mask", bool), ("bias", "f4")])
+def test_a_mask_or_bias_counts(argument, dtype):
+    pairs = in_npy(np.ones((TOKENS, 50), dtype))
+    keys = values((50, 4))
+
+    def call(options):
+        return cqsa.attention(values(), keys, keys, **{argument: pairs.argument}, out="out.h5", options=options)
+
+    stop_early(call)
+    pairs.edit((unsampled_token(dim=50), 7), 0)
+    with pytest.raises(cqsa.StorageError, match=REFUSAL):
+        call(options())
+
+
+@needs_posix("syncing a file that is open for reading")
+def test_a_job_syncs_its_inputs_so_that_a_write_through_a_map_changes_their_times(monkeypatch):
+    in_memory_map(values())
+    synced = []
+    fsync = os.fsync
+    monkeypatch.setattr(os, "fsync", lambda file: synced.append(os.fstat(file).st_ino) or fsync(file))
+    for _ in ("begin", "continue"):
+        synced.clear()
+        stop_early(partial(attend, "x.npy"))
+        assert os.stat("x.npy").st_ino in synced
+
+
+@pytest.mark.parametrize("store", [in_npy, in_zarr, in_parts])
+def test_a_new_time_during_the_job_is_refused(store, monkeypatch):
+    x = store(values())
+    check = InputWatch.check
+    monkeypatch.setattr(InputWatch, "check", lambda watch: make_newer(x.file) or check(watch))
+    with pytest.raises(cqsa.StorageError, match=REFUSAL):
+        attend(x.argument, options())
+    assert not os.path.exists("out.h5")
