@@ -66,7 +66,7 @@ class Rebuildable:
         from dask.base import normalize_token
 
         positions: dict[int, int] = {}
-        calls = []
+        calls: list[Any] = []
         for operand in nested_operands([self]):  # a flat list: a long chain would exceed the recursion limit
             recipe = recipe_of(operand)
             assert recipe is not None

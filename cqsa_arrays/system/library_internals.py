@@ -201,7 +201,7 @@ def dask_inlined(array: Any) -> Iterator[Any]:
 
 def dask_optimized_sources(array: Any) -> Iterator[Any]:
     """Yield the arrays that a Dask array slices in the layers that ``dask.optimize`` has made, each once."""
-    sources = {}
+    sources: dict[int, Any] = {}
     for layer in _optimized_layers(getattr(array, "dask", None)).values():
         for key, task in layer.items():
             is_original = isinstance(key, str) and key.startswith(_DASK_ORIGINAL)
