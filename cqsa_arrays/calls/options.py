@@ -118,8 +118,8 @@ class Options:
         How much of each input is hashed, so that `resume` and `verify` can detect a changed input. "sampled" hashes 64
         blocks of 16 tokens, spread over the input. It detects a change in these blocks or in the size of the file.
         A durable job also hashes all the data if that takes about a second, or 3 % of the job and less than half of
-        ``max_time``. "full" always does, and includes coordinates. It detects every change, but reads all inputs one
-        more time.
+        ``max_time``; otherwise it refuses a new modification time. "full" always hashes all the data, and includes
+        coordinates. It detects every change, but reads all inputs one more time.
     trace : path, optional
         File in which to record a timeline of what each thread did. Open it with https://ui.perfetto.dev or
         chrome://tracing, or draw it with ``cqsa plot``. It replaces an earlier timeline of this library, but that of
