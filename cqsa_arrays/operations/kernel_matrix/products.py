@@ -151,7 +151,7 @@ class Products:
         room_bytes = int((self._budget_bytes - held_bytes) * POINTS_SHARE)
         q = copy_of(checked.inputs.q, variant.dtype.name, "x", room_bytes, self._scratch, rows)
         k = checked.inputs.k
-        keys = v.any(axis=1)
+        keys = np.asarray(v.any(axis=1))
         if not keys.all():
             k = copy_of(k, variant.dtype.name, "y", room_bytes, self._scratch, keys)
             v = v[keys]
