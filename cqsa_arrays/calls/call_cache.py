@@ -25,6 +25,7 @@ from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full, Pieces
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
+from ..storage.centred import is_wide_integer
 from ..storage.converted import RepeatedHeads
 from ..storage.inputs import PAIRS, Inputs
 from ..storage.libraries.device import with_usual_strides
@@ -33,7 +34,7 @@ from ..system.addresses import address_of
 from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
-from .large_integers import is_wide_integer, points_among, refuse_rounded_points
+from .large_integers import has_large_integers
 from .masks import is_column, refuse_missing_batch, resolve_mask
 from .request import Pass, Request, Scoring
 from .scores import checked_bias
@@ -157,7 +158,8 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
         return None
     if request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values()):
         inputs = {key.name: described.source(arrays) for key, described in cached.inputs.items()}
-        refuse_rounded_points(request.score, points_among(inputs))
+        if has_large_integers(cached.attention.score, inputs):
+            return None
     if request.scoring_note is not None:
         request.scoring_note.append(Scoring(cached.attention, "bias" in arrays, arrays["k"].size))
     in_place: dict[InputKey, Any] = {}

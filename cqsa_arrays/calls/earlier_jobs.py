@@ -21,7 +21,7 @@ from ..storage.opening.named import with_unwanted_matches_marked
 from ..storage.stored_array import JOINED
 from ..system.earlier_releases import Quirks, misread_job_error
 from ..system.errors import ArgumentError
-from .large_integers import points_among, refuse_rounded_points
+from .large_integers import refuse_rounded_points
 from .misread_values import misread_values
 from .parts import takes_call_layout
 from .passes import check_call
@@ -80,7 +80,7 @@ def _check_as_new_call(
     with ExitStack() as stack:
         passes = check_call(checked_request(request), stack, compares_devices=False)
         check_stored_values(passes[-1])
-        refuse_rounded_points(attention.score, points_among(passes[-1].inputs.named))
+        refuse_rounded_points(attention.score, passes[-1].inputs.named)
 
 
 def _common_layout(reduction: Reduction, records: Mapping[str, KnownInput]) -> str | None:

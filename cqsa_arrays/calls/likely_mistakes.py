@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from .bandwidth_order import check_bandwidth_order
-from .large_integers import points_among, refuse_rounded_points
 from .masks import refuse_missing_batch
 from .query_columns import refuse_query_columns
 from .request import Pass, Request
@@ -24,5 +23,3 @@ def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
     refuse_query_columns(call, checked)
     if call.score is not None:
         check_bandwidth_order(call.score, passes[0].inputs.k)
-    if request.score is not None and not request.dry_run:  # a plan reads no values
-        refuse_rounded_points(checked.attention.score, points_among(checked.inputs.named))

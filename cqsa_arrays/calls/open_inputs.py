@@ -21,7 +21,7 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import GivenArray, grid_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.recipes import recipe_of
-from ..scoring.scores.score import DotProduct
+from ..scoring.scores.score import Distance, DotProduct
 from ..storage import (
     DiskArray,
     Layout,
@@ -46,6 +46,7 @@ from .grids import (
     presence_of_keys,
     refuse_column_from_patches,
 )
+from .large_integers import with_exact_distances
 from .parts import takes_call_layout
 from .query_columns import refuse_result_as_column
 from .request import Pending, Request, Scoring, earlier_job
@@ -221,6 +222,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     is_masked = request.mask is not None or request.bias is not None or presence_of_keys(request, inputs) is not None
     if has_large_numbers or Scored.of(reduction).needs_float64(inputs, score, is_masked=is_masked):
         request, inputs = _in_float64(request, unpromoted, inputs)
+    if type(score) is Distance and inputs.q.dtype == np.float64:
+        inputs = with_exact_distances(request, inputs, score)
 
     # Resolve the mask.
     if is_masked or stored:

@@ -160,6 +160,10 @@ class DecodedSource(ConvertedSource):
         key = self.original.content_key
         return None if key is None else (key, self.encoding)
 
+    def as_integers(self) -> DecodedSource:
+        """Return it with an integer type, if it ``holds_integers``."""
+        return DecodedSource(self.original, self.encoding.as_integers(), self._label)
+
     def use_large_reads(self, *, has_room: bool) -> None:
         super().use_large_reads(has_room=has_room)
         self._small_grid = self._new_grid(None, has_room=has_room)

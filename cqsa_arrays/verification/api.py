@@ -13,6 +13,7 @@ import numpy as np
 
 from ..calls.arguments import check_depth, check_progress, checked_integer, promoted
 from ..calls.earlier_jobs import misreading
+from ..calls.large_integers import centred, has_large_integers
 from ..durable import (
     Depth,
     Finder,
@@ -232,6 +233,11 @@ class StoredCall:
     is_widened: bool  # the inputs were read as float64, for a result of that dtype
     arrays: StoredArrays = field(default_factory=dict)
 
+    @property
+    def quirks(self) -> Quirks:
+        """Those of the release that began the file."""
+        return Quirks.of_output(describe(self.path, locking=self.locking).attributes)
+
     def array(self, name: str) -> DiskArray:
         """Open an array of the file."""
         return dataset_in(self.path, f"/{name}", locking=self.locking, argument="path")
@@ -254,6 +260,8 @@ class StoredCall:
         """Return what was computed, with open inputs that ``stack`` closes."""
         min_dtypes = [self.dtype] if self.is_widened else []
         inputs = promoted(_sources(self.arrays, stack), self.reduction, *min_dtypes)
+        if has_large_integers(self.attention.score, inputs.named) and not self.quirks.is_before_0_11:
+            inputs = centred(inputs)
         return Computation(self.reduction, inputs, self.attention, self.device, self.by_numba)
 
     def output_names(self) -> list[str]:
@@ -282,8 +290,7 @@ class StoredCall:
 
     def refuse_misreading(self) -> None:
         """Raise StorageError if an earlier release has misread an input. The reference could repeat that mistake."""
-        quirks = Quirks.of_output(describe(self.path, locking=self.locking).attributes)
-        fault = misreading(self.reduction, self.attention, self.arrays, self.inputs, quirks)
+        fault = misreading(self.reduction, self.attention, self.arrays, self.inputs, self.quirks)
         if fault is not None:
             raise misread_output_error(self.path, fault)
 

@@ -15,6 +15,7 @@ from .. import api
 from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.options import Options, option_advice, torch_advice
+from ..calls.large_integers import centred, has_large_integers
 from ..calls.passes import planned_passes
 from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
@@ -74,6 +75,8 @@ def verify_result(
             wait_for_inputs(job)
         device = "cuda" if any(map(is_on_gpu, request.out)) else job.plan.device
         computation = replace(computation_of(job), device=device, by_numba=_uses_numba(job))
+        if has_large_integers(computation.attention.score, computation.inputs.named):  # a plan does not centre them
+            computation = replace(computation, inputs=centred(computation.inputs))
         expected = {output.name: output for planned in passes for output in planned.outputs}
         if isinstance(result, BlockStatistics):  # checked as output and log-sum-exp, which have these shapes
             expected = {"out": expected["acc"], "lse": expected["m"]}

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..calls.large_integers import has_large_integers
 from ..calls.options import Options
 from ..calls.passes import planned_passes
 from ..calls.prepare import prepared
@@ -86,6 +87,10 @@ def recompute(
     ``arrays`` are the inputs and outputs of the file. Only the results that the file also has are returned.
     """
     given = _inputs_of_rows(computation.inputs, reduction, rows, arrays)
+    if has_large_integers(computation.attention.score, computation.inputs.named):  # both need the same centre
+        name = "q" if _rows_are_keys(reduction) else "k"
+        points = computation.inputs[name]
+        given[name] = MatchedArray(_key_columns(points, Range(0, points.shape[3])), Layout("bhnd"), {})
     # The new call counts its rows from 0, so masks and biases are shifted. ``shifted`` moves queries; to move keys,
     # the two are exchanged before and after.
     if _rows_are_keys(reduction):
@@ -148,7 +153,7 @@ def read_tokens(source: TokenSource, tokens: Range) -> np.ndarray:
 
 
 def _key_columns(source: TokenSource, keys: Range) -> LazyArray:
-    """Return the columns of a bias or mask that belong to ``keys``. They are read when a kernel needs them."""
+    """Return some columns, such as those of a mask that belong to ``keys``. They are read when a kernel needs them."""
     all_keys = source.shape[3]
     columns = keys if all_keys > 1 else Range(0, 1)  # a broadcast axis
 

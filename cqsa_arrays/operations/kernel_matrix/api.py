@@ -14,7 +14,6 @@ import numpy as np
 from ...calls.arguments import named_array
 from ...calls.bandwidth_order import check_bandwidth_order
 from ...calls.grids import patches_refusal
-from ...calls.large_integers import refuse_rounded_points
 from ...calls.missing_values import filled_inputs, missing_places
 from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
@@ -265,7 +264,6 @@ def matrix_of(request: Request) -> KernelMatrix:
         products = Products(checked)
         _warn_of_missing_points(checked)
         check_stored_values(checked, _NAMES)
-        refuse_rounded_points(request.score, {own_name: checked.inputs[name] for name, own_name in _NAMES.items()})
         check_bandwidth_order(request.score, checked.inputs.k, _NAMES["q"], _NAMES["k"])
         rows = axis_of_points(named_array(x, "x", None, options))
         columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))
