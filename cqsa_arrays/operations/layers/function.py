@@ -247,10 +247,7 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         gpus = resolve_devices(request.device, gpu_of_arrays(inputs, out), planned=True)
         samples, other_samples = _trial_blocks(inputs, rows, in_float64=asks_for_float64(opened))
         hash_after_trial = _held_values_hasher(function, opened)
-        apply = partial(_trial_result, reduction, gpus[0].index if gpus else None)
-        result = apply(samples)
-        if len(result) > 1:
-            refuse_mixed_rows(apply, samples, result, other_samples)
+        result = _trial_result(reduction, samples, other_samples, gpus[0].index if gpus else None)
     request = replace(request, held_values_hash=hash_after_trial())
 
     # ``dtype`` is the type of the reduction's results, and ``request.dtype`` the float type of the output.
@@ -285,11 +282,18 @@ def _held_values_hasher(function: Callable[..., Any], request: Request) -> Calla
     return partial(held_values_hash, function, held_values(function))
 
 
-def _trial_result(reduction: RowFunction, gpu: int | None, samples: Block) -> np.ndarray:
-    """Call the function on copies of ``samples``, on the GPU with this index or else on the CPU."""
+def _trial_result(reduction: RowFunction, samples: Block, other_samples: Block, gpu: int | None) -> np.ndarray:
+    """Return the result for ``samples``, from the GPU with this index or else the CPU. Raises if rows are mixed."""
     xp = np if gpu is None else preload("cupy")
+
+    def apply(block: Block) -> np.ndarray:  # the function may overwrite its arguments, and reuse its result
+        return to_host(reduction.call(list(map(xp.array, block)), xp)).copy()
+
     with without_blas_threads(), nullcontext() if gpu is None else gpu_scope(gpu):
-        return to_host(reduction.call(list(map(xp.array, samples)), xp)).copy()  # it may reuse a buffer
+        result = apply(samples)
+        if len(result) > 1:
+            refuse_mixed_rows(apply, samples, result, other_samples)
+    return result
 
 
 def _is_masked(result: object) -> bool:
