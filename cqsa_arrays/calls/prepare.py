@@ -39,7 +39,7 @@ from .misread_values import refuse_misread_values
 from .netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
 from .open_inputs import open_inputs
 from .options import DEFAULTS
-from .out_arrays import disk_targets, with_disk_targets
+from .out_arrays import with_disk_targets
 from .parts import with_parts_opened
 from .placement import Placement, place
 from .plans import adopted_plan, plan_for
@@ -85,24 +85,7 @@ def checked_request(request: Request) -> Request:
         out = with_disk_targets(request.out)
         if out is not request.out:
             request = replace(request, out=out)
-    if request.out is not None:
-        is_on_disk = isinstance(request.out, str) or bool(disk_targets(request.out))
-        if needs_given_order(request, is_on_disk=is_on_disk):
-            request = request.with_state(reorders_unindexed=False)
     return with_checked_units(with_parts_opened(request))
-
-
-def needs_given_order(request: Request, *, is_on_disk: bool) -> bool:
-    """Whether reordering an input could refuse a call that ran while coordinates without an index were ignored.
-
-    A job has hashed its inputs in their order. A result on disk cannot be put back into the order of k or v.
-    """
-    if request.options.durable:
-        return True
-    if request.state.is_earlier_pass or not is_on_disk:
-        return False
-    reduction = request.reduction
-    return any(reduction.labelled_like(name)[0] in ("k", "v") for name in reduction.returns)
 
 
 def check_pass(request: Request, stack: ExitStack) -> Pass:
