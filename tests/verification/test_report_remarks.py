@@ -120,7 +120,7 @@ def test_a_partial_check_says_that_it_takes_a_sample(command, warnings_of):
 
 
 @pytest.mark.parametrize("begin", [ATTEND, "column-sums --q x.npy --k x.npy -o out.h5 --device cpu --quiet"])
-def test_an_older_result_is_checked_with_a_warning(begin, command):
+def test_an_older_result_is_checked_with_a_remark(begin, command):
     command(begin)
     shutil.copy("out.h5", "cpu.h5")
     name = describe("out.h5").datasets[0].name
