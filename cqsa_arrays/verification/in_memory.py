@@ -14,8 +14,8 @@ import numpy as np
 from .. import api
 from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
-from ..calls.options import Options, option_advice, torch_advice
 from ..calls.large_integers import centred, has_large_integers
+from ..calls.options import Options, option_advice, torch_advice
 from ..calls.passes import planned_passes
 from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
