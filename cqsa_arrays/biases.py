@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 
 from .scoring.ranges import Range
-from .scoring.recipes import keeps_labels
 from .scoring.scores.bias import DistanceBias
 from .storage import as_floats, as_whole
+from .storage.metadata.parameter_labels import keeps_all_labels
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
@@ -20,7 +20,7 @@ _OFFSET_ADVICE = "An offset of Nk - Nq aligns the last query with the last key."
 
 
 @untraced
-@keeps_labels(by_position=True, slopes=("qh",))
+@keeps_all_labels(by_position=True, slopes=("qh",))
 def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
     """Return the ALiBi bias, which adds ``-slopes[h] * abs(i + offset - j)`` to the score of query i and key j.
 
@@ -72,7 +72,7 @@ def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
 
 
 @untraced
-@keeps_labels(by_position=True, table=("qh", ""))
+@keeps_all_labels(by_position=True, table=("qh", ""))
 def relative_bias(table: Any, offset: int = 0) -> DistanceBias:
     """Return a bias that is looked up in a table by the position of the key relative to the query, as in T5 and Swin.
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from .scoring.recipes import keeps_labels
 from .scoring.scores.score import Distance
 from .storage import as_floats
+from .storage.metadata.parameter_labels import keeps_all_labels
 from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
@@ -28,7 +28,7 @@ _COVARIANCE = (
 
 
 @untraced
-@keeps_labels(bandwidth=("qd",))
+@keeps_all_labels(bandwidth=("qd",))
 def gaussian(bandwidth: Any) -> Distance:
     """Return the score ``-sum(((q - k) / bandwidth) ** 2) / 2``, which gives Gaussian weights around each query.
 
@@ -82,7 +82,7 @@ def gaussian(bandwidth: Any) -> Distance:
 
 
 @untraced
-@keeps_labels(bandwidth=("qd",))
+@keeps_all_labels(bandwidth=("qd",))
 def laplacian(bandwidth: Any) -> Distance:
     """Return the score ``-norm((q - k) / bandwidth)``, the negative Euclidean distance in units of the bandwidth.
 

@@ -14,6 +14,7 @@ from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
 from .storage import as_floats, read_whole
+from .storage.metadata.parameter_labels import kept_axes
 from .storage.opening.meanings import meaning_of, refuse_missing_entries
 from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
@@ -47,7 +48,7 @@ def table(values: Any) -> Table:
     ArgumentError
         If ``values`` is not a one-dimensional array of finite numbers, or if rounding would blur the differences of its
         integers. A function is refused if it compares tables of times in different units, or codes of different
-        categories.
+        categories, or if the labels of a table contradict those of the inputs.
 
     Examples
     --------
@@ -68,6 +69,7 @@ def table(values: Any) -> Table:
     result.units = tuple(map(str, units_of(values, "values")))
     if type(values) is not np.ndarray:
         result.meaning = meaning_of(values, "values")
+        result.axes = kept_axes(values, "values")
     _check_rounding(given, result)
     return result
 

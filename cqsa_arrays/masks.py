@@ -23,8 +23,8 @@ from .scoring.masking.intervals import MAX_REACH, Causal, Window
 from .scoring.masking.patterns import first_tokens, visible_blocks
 from .scoring.masking.segment_ids import RunsOfIds, remember_ids
 from .scoring.ranges import Range
-from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
+from .storage.metadata.parameter_labels import keeps_all_labels
 from .storage.opening.advice import COLUMN_OF_IDS, segment_advice
 from .storage.opening.integer_blocks import blocks_of, opened_integers
 from .storage.opening.meanings import refuse_missing_entries
@@ -40,7 +40,7 @@ _COUNTS_ADVICE = (
 
 
 @untraced
-@keeps_labels(by_position=True, offset=("qb",))
+@keeps_all_labels(by_position=True, offset=("qb",))
 def causal(offset: Any = 0) -> Mask:
     """Return a causal mask, in which query i sees the keys ``j <= i + offset``.
 
@@ -77,7 +77,7 @@ def causal(offset: Any = 0) -> Mask:
 
 
 @untraced
-@keeps_labels(by_position=True, offset=("qb",))
+@keeps_all_labels(by_position=True, offset=("qb",))
 def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     """Return a sliding window, in which query i sees the keys from ``i + offset - left`` to ``i + offset + right``.
 
@@ -137,7 +137,7 @@ def _snapshot_of_counts(counts: Any, argument: str) -> Any:
 
 
 @untraced
-@keeps_labels(snapshot=_snapshot_of_counts, keys=("qb",), queries=("qb",))
+@keeps_all_labels(snapshot=_snapshot_of_counts, keys=("qb",), queries=("qb",))
 def lengths(keys: Any, queries: Any = None) -> Mask:
     """Return a mask that hides the padding at the end of each sequence.
 
@@ -193,7 +193,7 @@ def _snapshot_of_ids(ids: Any, argument: str) -> DescribedIds | None:
 
 @untraced
 @building_mask()
-@keeps_labels(snapshot=_snapshot_of_ids, query_ids=("qb", "qn"), key_ids=("qb", "kn"))
+@keeps_all_labels(snapshot=_snapshot_of_ids, query_ids=("qb", "qn"), key_ids=("qb", "kn"))
 def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """Return a mask for packed sequences, in which each query sees only the keys in its own segment.
 
@@ -257,7 +257,7 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
 
 
 @untraced
-@keeps_labels(by_position=True, blocks=("qb", "qh", "", ""))
+@keeps_all_labels(by_position=True, blocks=("qb", "qh", "", ""))
 @building_mask()
 def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     """Return a mask that shows or hides whole blocks of the score matrix.
@@ -330,7 +330,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
 
 
 @untraced
-@keeps_labels(by_position=True, offset=("qb",))
+@keeps_all_labels(by_position=True, offset=("qb",))
 def global_tokens(count: int, *, offset: Any = 0) -> Mask:
     """Return a mask in which the first ``count`` tokens see all tokens, and all tokens see them.
 

@@ -6,6 +6,7 @@ from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
 from ..storage import TokenSource, unconverted
 from ..storage.metadata.dimensions import indexes_of
+from ..storage.metadata.parameter_labels import with_file_labels
 from ..system.errors import ArgumentError
 
 
@@ -28,4 +29,8 @@ def check_bandwidth_order(score: object, keys: TokenSource, query_name: str = "q
 
 def _has_named_bandwidths(score: Distance) -> bool:
     recipe = recipe_of(score)
-    return recipe is not None and any(labels is not None for labels in indexes_of(recipe.arguments["bandwidth"]))
+    if recipe is None:
+        return False
+    if recipe.function is with_file_labels:
+        return True
+    return any(labels is not None for labels in indexes_of(recipe.arguments["bandwidth"]))

@@ -18,7 +18,7 @@ from ..planner.reduction import Input, Reduction
 from ..scoring.attention import Attention
 from ..scoring.expressions.formula import needs_float64
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import GivenArray, grid_of
+from ..scoring.masking.condition import Condition, GivenArray, grid_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance, DotProduct
@@ -51,6 +51,7 @@ from .parts import takes_call_layout
 from .query_columns import refuse_result_as_column
 from .request import Pending, Request, Scoring, earlier_job
 from .shapes import check_shapes
+from .table_labels import check_table_labels
 from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.
@@ -218,6 +219,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
 
     # Resolve the score, which may need wider inputs.
     score = stored.score if stored else scores.resolve_score(request.score, request.scale, request.softcap, inputs)
+    if score.formula is not None:
+        check_table_labels(request, score.formula, "score")
     has_large_numbers = score.formula is not None and needs_float64(score.formula, inputs.lengths)
     is_masked = request.mask is not None or request.bias is not None or presence_of_keys(request, inputs) is not None
     if has_large_numbers or Scored.of(reduction).needs_float64(inputs, score, is_masked=is_masked):
@@ -292,6 +295,8 @@ def _open_pairs(
     mask = masks.checked_mask(request.mask)
     if callable(request.mask):  # later steps need not call the user's function again
         request = replace(request, mask=mask)
+    if isinstance(mask, Condition):
+        check_table_labels(request, mask.node, "mask")
     bias = None if given["bias"] is None else open_array(matched_bias, "bias")
     check_windows(mask, inputs)
     if stored is not None:  # a resumed job has its mask already, and needs only the arrays

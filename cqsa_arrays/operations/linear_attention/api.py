@@ -23,6 +23,7 @@ from ...calls.request import Request
 from ...scoring.masking.condition import causal_offsets
 from ...scoring.recipes import has_labels
 from ...storage.metadata.matching import compare_head_labels
+from ...storage.opening.meanings import is_stored
 from ...storage.opening.parameters import read_whole
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
@@ -130,7 +131,7 @@ def linear_attention(
     )  # fmt: skip
     facts = cached_check(_checked_facts, request, decay is not None)  # the passes depend on the shapes
     decays = _decays(decay, facts.heads, facts.key_heads)
-    if has_labels(decay) and getattr(decay, "ndim", 0) > 0:
+    if is_stored(decay) or (has_labels(decay) and getattr(decay, "ndim", 0) > 0):
         q, k = (named_array(request.argument(name), name, layout, options) for name in "qk")
         compare_head_labels(decay, "decay", q, k, layout)
     offsets = _known_offsets(facts.offsets)

@@ -40,6 +40,7 @@ class Table:
 
     units: tuple[str, ...] = ()  # the units in which the numbers were given
     meaning: Meaning = None
+    axes: Any = ()  # the name and the labels of its axis, if the numbers were given with labels
 
     def __init__(self, numbers: Array) -> None:
         self.is_boolean = np.asarray(numbers).dtype == bool

@@ -17,7 +17,7 @@ import numpy as np
 
 from ...scoring.recipes import Recipe, has_labels, nested_operands, recipe_of
 from ...system.errors import ArgumentError
-from ...system.wording import Choice, Phrase
+from ...system.wording import Advice, Choice, Phrase
 from ..disk_array import DiskArray
 from ..layout import PAIR_INPUTS, Layout, parse_layout
 from ..libraries.sliced import is_frame
@@ -37,6 +37,7 @@ from .labels import (
     permutation,
 )
 from .pairing import Axis, check_labels
+from .parameter_labels import Parameter, kept_axes, with_file_labels
 from .stored_labels import StoredLabels
 
 _HEADS = re.compile(r"heads?", re.IGNORECASE)
@@ -53,6 +54,10 @@ _PARTNERS = {
 # The partners of all other inputs, which have the axes of the result.
 _LIKE_RESULT = {"b": "qb", "h": "qh", "n": "qn", "d": "vd"}
 _TRANSPOSED_PARTNERS = {"qn": "kn", "kn": "qn"}
+_REORDERING = Advice(
+    "Give it the order of the input, with reindex() of pandas or xarray, or pass its .values to pair them by position.",
+    "Save it in the order of the input, or as a .npy file to pair them by position.",
+)
 
 
 @dataclass(slots=True)
@@ -209,7 +214,14 @@ def match_transposed_mask(array: Any, q: Any, k: Any, layout: str | None) -> Mat
 
 def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
     """Raise ArgumentError if a vector with a value for each head has labels that contradict those of q and k."""
-    _compared(array, argument, ("qh",), _axes_of_both(q, k, layout))
+    compare_parameters([Parameter(argument, kept_axes(array, argument), ("qh",))], q, k, layout)
+
+
+def compare_parameters(parameters: list[Parameter], q: Any, k: Any, layout: str | None) -> None:
+    """Raise ArgumentError if the labels of ``parameters`` contradict those of q and k."""
+    axes = _axes_of_both(q, k, layout)
+    for parameter in parameters:
+        _compare(parameter, axes)
 
 
 def _axes_of_both(q: Any, k: Any, layout: str | None) -> dict[str, _Axes]:
@@ -242,6 +254,11 @@ def _rebuild(
         [operand] = recipe.arguments.values()
         return rebuilt[id(operand), not is_transposed].transposed()
     arguments = {name: rebuilt.get((id(given), is_transposed), given) for name, given in recipe.arguments.items()}
+    if recipe.function is with_file_labels:
+        for parameter in arguments["parameters"]:
+            partners = _transposed(parameter.partners) if is_transposed else parameter.partners
+            _compare(parameter._replace(partners=partners), axes)
+        return arguments["operand"]
     if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
         # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
         ids = arguments["query_ids"]
@@ -256,7 +273,7 @@ def _rebuild(
             continue
         partners = partners[-array.ndim :]
         if is_transposed:
-            partners = tuple(_TRANSPOSED_PARTNERS.get(partner, partner) for partner in partners)
+            partners = _transposed(partners)
         if recipe.by_position:
             arguments[name] = _compared(array, name, partners, axes)
         else:
@@ -264,16 +281,28 @@ def _rebuild(
     return recipe.function(**arguments)
 
 
+def _transposed(partners: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(_TRANSPOSED_PARTNERS.get(partner, partner) for partner in partners)
+
+
+def _compare(parameter: Parameter, axes: Mapping[str, _Axes]) -> None:
+    """Raise ArgumentError if the names or labels of a ``parameter`` contradict those of its partners."""
+    partners = parameter.partners[len(parameter.partners) - len(parameter.axes) :]
+    for axis, partner in zip(parameter.axes, partners, strict=True):
+        letter = partner[1:]
+        # q and k share all axes but the tokens, and some arguments have a value for each key head.
+        for name in partner[0] if letter == "n" else "qk":
+            input_axis = Axis(axes[name].name_of(letter), axes[name].labels_of(letter))
+            if axis.labels is not None and input_axis.labels is not None and len(axis.labels) == len(input_axis.labels):
+                check_labels(axis, input_axis, parameter.argument, name, _REORDERING)
+                break
+
+
 def _compared(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
     """Return the values of a small labelled array as they are. Raises ArgumentError if its labels contradict that."""
     names = dimension_names(array) or [None] * array.ndim
-    for name, labels, partner in zip(names, indexes_of(array), partners, strict=True):
-        letter = partner[1:]
-        for input_name in "qk":  # q and k share the batch, and some arguments have a value for each key head
-            input_axis = Axis(axes[input_name].name_of(letter), axes[input_name].labels_of(letter))
-            if labels is not None and input_axis.labels is not None and len(labels) == len(input_axis.labels):
-                check_labels(Axis(name, labels), input_axis, argument, input_name)
-                break
+    own_axes = [Axis(*pair) for pair in zip(names, indexes_of(array), strict=True)]
+    _compare(Parameter(argument, own_axes, partners), axes)
     return read_whole(array, argument)
 
 

@@ -64,13 +64,13 @@ class UnreadableLabels(StoredLabels):
     def __init__(self, place: str, length: int, reason: str) -> None:
         self.place = place
         self._length = length
-        self._reason = reason
+        self.reason = reason
 
     def __len__(self) -> int:
         return self._length
 
     def __getitem__(self, part: slice) -> np.ndarray:
-        raise UnreadableLabelsError(self._reason)
+        raise UnreadableLabelsError(self.reason)
 
 
 class VariableLabels(StoredLabels):

@@ -58,7 +58,7 @@ class PartLabels:
         stored = array.as_stored
         own = [None] * len(stored.shape) if array.kind == JOINED else labels_in_file(stored, self._locking)
         found = self._pieces_of(array)
-        own = [found.unreadable.get(axis) if labels is None else labels for axis, labels in enumerate(own)]
+        own = [found.unreadable.get(axis, [None])[0] if labels is None else labels for axis, labels in enumerate(own)]
         axes = zip(own, found.pieces, stored.shape, strict=True)
         return [joined_coordinate(pieces, length) if labels is None else labels for labels, pieces, length in axes]
 
@@ -79,6 +79,8 @@ class PartLabels:
         for part in array.parts:
             if part.has_parts:
                 PartLabels(self._locking).check(part, argument)
+        if array.pattern:
+            _refuse_unreadable(array, self._pieces_of(array), argument)
         _check_labels(array, self._pieces_of(array).pieces, argument, self._locking)
         joined_codes(array, argument, self._locking)  # raises if their categories contradict each other
         self._checked.add(choice)
@@ -120,6 +122,18 @@ def _check_dimensions(parts: Sequence[StoredArray], argument: str) -> None:
                 )
                 raise ArgumentError(argument, found, expected, "Transpose that part.", sentence=sentence)
         earlier.append((names, part))
+
+
+def _refuse_unreadable(array: StoredArray, found: AxisPieces, argument: str) -> None:
+    """Raise ArgumentError if several parts have labels for an axis that they share, and some cannot be read."""
+    for axis, unreadable in found.unreadable.items():
+        if axis != array.token_axis and len(unreadable) + len(found.pieces[axis]) > 1:
+            sentence = f"the labels of its parts cannot be compared: {unreadable[0].reason}"
+            remedy = Advice(
+                "To join them by position, pass a list of the files to cqsa.open.",
+                "Repair or remove that coordinate, or use a pattern that does not match its file.",
+            )
+            raise ArgumentError(argument, array.pattern, "parts with readable labels", remedy, sentence=sentence)
 
 
 def _check_labels(array: StoredArray, labelled: Sequence[Sequence[Piece]], argument: str, locking: Locking) -> None:

@@ -105,16 +105,16 @@ def joined_coordinate(pieces: Sequence[Piece], length: int) -> JoinedCoordinate 
 
 
 class AxisPieces(NamedTuple):
-    """The labelled ``pieces`` of each axis, and by axis the labels that are ``unreadable`` in some part."""
+    """The labelled ``pieces`` of each axis, and by axis the labels of each part that are ``unreadable``."""
 
     pieces: list[list[Piece]]
-    unreadable: dict[int, StoredLabels]
+    unreadable: dict[int, list[UnreadableLabels]]
 
 
 def pieces_by_axis(array: StoredArray, locking: Locking) -> AxisPieces:
     """Return the labelled pieces of each axis of ``array`` as it is stored. Opens each part that names its axes."""
     pieces: list[list[Piece]] = [[] for _ in array.shape]
-    unreadable: dict[int, StoredLabels] = {}
+    unreadable: dict[int, list[UnreadableLabels]] = {}
     if not any(part.dimensions for part in array.parts):
         return AxisPieces(pieces, unreadable)
     for placement in placements_of(array):
@@ -127,7 +127,7 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> AxisPieces:
             for axis, part_axis in placement.paired_axes():
                 labels = labels_of_axis(coordinates, part_axis, array.as_stored.shape[axis])
                 if isinstance(labels, UnreadableLabels):
-                    unreadable[axis] = labels
+                    unreadable.setdefault(axis, []).append(labels)
                     continue
                 is_auxiliary = labels is None and axis != array.token_axis
                 if is_auxiliary:

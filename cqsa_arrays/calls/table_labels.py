@@ -1,0 +1,31 @@
+"""Refuse a formula that looks up a table whose labels contradict those of the inputs."""
+
+from __future__ import annotations
+
+from ..scoring.expressions.tree import Node, walk
+from ..storage.metadata.matching import compare_parameters
+from ..storage.metadata.parameter_labels import Parameter
+from .arguments import named_array
+from .request import Request
+
+_PARTNERS = {"batch": "qb", "head": "qh", "query": "qn", "key": "kn"}
+
+
+def labelled_tables(node: Node, argument: str) -> list[Parameter]:
+    """Return the tables with labels that a tree indexes by an axis of the inputs."""
+    # Tables are equal if their numbers are, so ``nodes_of`` would drop some labels.
+    entries = [part for part in walk(node) if isinstance(part, tuple) and part[0] == "table"]
+    parameters = {
+        (index, id(table)): Parameter(f"{argument}, table[{index}]", table.axes, (_PARTNERS[index],))
+        for _, index, table in entries
+        if table.axes and index in _PARTNERS
+    }
+    return list(parameters.values())
+
+
+def check_table_labels(request: Request, node: Node, argument: str) -> None:
+    """Raise ArgumentError if a table of the mask or score ``argument`` has labels that contradict those of q or k."""
+    parameters = labelled_tables(node, argument) if request.needs_matching else []
+    if parameters:
+        q, k = (named_array(request.argument(name), name, request.layout, request.options) for name in "qk")
+        compare_parameters(parameters, q, k, request.layout)
