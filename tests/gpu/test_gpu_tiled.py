@@ -316,11 +316,13 @@ def test_offsets_beyond_32_bits(operation):
     cupy.get_default_memory_pool().free_all_blocks()
 
 
-def test_a_forward_file_and_token_major_device_arrays(folder):
+def test_a_forward_file_and_token_major_device_arrays(folder, caplog):
     arrays = inputs("f4", batch=2)
     given = [cupy.asarray(np.ascontiguousarray(x.swapaxes(1, 2))) for x in arrays]
-    forward, out = cqsa.attention(*given[:3], layout="bnhd", out="out.h5"), tuple(map(cupy.ones_like, given[:3]))
+    forward = cqsa.attention(*given[:3], layout="bnhd", out="out.h5", options=cqsa.Options(check_inputs="full"))
+    out = tuple(map(cupy.ones_like, given[:3]))
     cqsa.attention_backward(*given, forward=forward, layout="bnhd", out=out)
+    assert "runs again" not in caplog.text
     assert_right("backward", [x.get().swapaxes(1, 2) for x in out], arrays, Case())
 
 

@@ -36,6 +36,22 @@ def test_any_call_has_the_bits_of_the_engine(cupy) -> None:
             assert_whole_plan_fits(function, arrays, keywords)
 
 
+def test_a_float64_result_of_narrower_arrays_has_its_digits_and_stays_on_the_gpu(cupy, arrays) -> None:
+    result = cqsa.attention(*arrays, dtype="float64")
+    assert isinstance(result, cupy.ndarray)
+    exact = cqsa.attention(*(array.get().astype("f8") for array in arrays), device="cpu")
+    np.testing.assert_allclose(result.get(), exact, rtol=0, atol=1e-13)
+
+
+def test_a_forward_file_with_full_hashes_serves_arrays_on_the_gpu(cupy, tmp_path, caplog) -> None:
+    x = cupy.asarray(np.random.default_rng(0).standard_normal((2, 150, 4, 8), "f4"))
+    options = cqsa.Options(check_inputs="full")
+    forward = cqsa.attention(x, x, x, layout="bnhd", out=tmp_path / "out.h5", options=options)
+    passes = cqsa.attention_backward.plan(x, x, x, x, layout="bnhd", forward=forward)
+    assert len(passes) == len(cqsa.attention_backward.plan(x, x, x, x, layout="bnhd")) - 1
+    assert "runs again" not in caplog.text
+
+
 def test_the_engine_computes_if_the_pool_has_no_workspace(arrays, monkeypatch) -> None:
     from cqsa_arrays.operations.attention.cuda_whole import DeviceWhole
     from cqsa_arrays.system.cupy_internals import pool_error
