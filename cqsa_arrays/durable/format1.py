@@ -319,7 +319,7 @@ def _check_inputs(ledger: Ledger, setup: Setup) -> None:
             )  # fmt: skip
         copied.append(name)
     if copied:
-        logger.warning(
+        logger.info(
             "%s: the job began with other files. These are assumed to be copies, because their sizes and the %d"
             " sampled tokens agree", ", ".join(copied), SAMPLED_TOKENS,
         )  # fmt: skip

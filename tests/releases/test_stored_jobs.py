@@ -104,6 +104,7 @@ def test_jobs_continue_from_their_last_commit(unpack, capsys, release, name):
 @pytest.mark.parametrize("name", JOBS)
 def test_the_call_that_began_a_job_migrates_it_and_then_finds_it_finished(unpack, caplog, name):
     unpack(FORMAT_1, name)
+    caplog.set_level("INFO", "cqsa_arrays")
     os.utime("qkv.h5", (1, 1))
     for _ in range(2):
         repeat_call()

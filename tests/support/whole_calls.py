@@ -128,7 +128,7 @@ def random_call(seed, many_keys, to_device=None):
     keywords["options"] = cqsa.Options(threads=pick(None, 1, 3))
     if function is cqsa.attention:
         keywords |= pick({}, {"dtype": pick(*DTYPES)}, {"out": normal(batch, heads, rows, width, dtype=pick(*DTYPES))})
-        if to_device and np.dtype(keywords.get("dtype", "f4")) == "f8":  # narrower inputs would be converted on the host
+        if to_device and np.dtype(keywords.get("dtype", "f4")) == "f8":  # else the host would convert the inputs
             arrays = [put(array.get().astype("f8")) for array in arrays]
     elif function is cqsa.log_sum_exp and pick(False, True):
         axes = [axis for axis in "bhn" if axis in layout]
