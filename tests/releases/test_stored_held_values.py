@@ -1,4 +1,4 @@
-"""A job of ``map_rows`` continues after an upgrade, and warns only if its function holds other values."""
+"""A job of ``map_rows`` continues after an upgrade, unless its function holds other values."""
 
 import sys
 
@@ -25,11 +25,11 @@ def test_the_same_values_have_the_released_hash():
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the job knows its function by the bytecode of Python 3.11")
-@pytest.mark.parametrize(("label", "warnings"), [("first", 0), ("second", 1)])
-def test_the_released_call_continues_its_job(label, warnings, caplog):
+def test_the_released_call_continues_its_job_only_with_the_same_values():
     if this_instruction_set() != "avx2":
         pytest.skip("jobs and plans belong to an instruction set")
-    function = function_with(label)
+    with pytest.raises(cqsa.ArgumentError, match="holds other numbers"):
+        map_rows(function_with("second"))
+    function = function_with("first")
     np.testing.assert_array_equal(map_rows(function), function(X))
-    assert caplog.text.count("holds other numbers or text") == warnings
     assert "0.10.4" in describe("out.h5").attributes["versions"]
