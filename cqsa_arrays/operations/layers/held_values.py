@@ -134,7 +134,7 @@ def _names_in(code: CodeType) -> _Names:
     texts = {constant for constant in code.co_consts if isinstance(constant, str)}
     names = _Names(set(), {*code.co_names, *texts}, set())
     # The last name that was loaded at each place of the source. In ``self.cache[key] = 1``, all steps begin at "self".
-    loaded = {}
+    loaded: dict[object, str] = {}
     for step in dis.get_instructions(code):
         start = step.positions and (step.positions.lineno, step.positions.col_offset)
         if step.opname in _GLOBAL_LOADS:

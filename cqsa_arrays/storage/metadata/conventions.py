@@ -299,7 +299,7 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
     attributes = stated_attributes(array)
     # xarray removes the attributes that it has applied, and leaves valid ranges in the stored units.
     if library == "xarray":
-        names = CF_SCALING + CF_MISSING
+        names: tuple[str, ...] = CF_SCALING + CF_MISSING
         if is_read_by_xarray(array):  # it does not know other spellings, which a caller's arithmetic may have applied
             names += tuple(name for name in array.attrs if normalize(name) not in _LIMITS)
         attributes = {name: array.attrs[name] for name in names if name in array.attrs}

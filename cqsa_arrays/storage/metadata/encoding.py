@@ -359,7 +359,7 @@ def _enum_members(array: Any) -> Mapping[str, int]:
     if library_of(array) == "netCDF4":
         return getattr(getattr(array, "datatype", None), "enum_dict", {})
     dtype = array.encoding["dtype"] if is_read_by_xarray(array) else getattr(array, "dtype", None)
-    return (getattr(dtype, "metadata", None) or {}).get("enum", {})  # type: ignore[no-any-return]
+    return (getattr(dtype, "metadata", None) or {}).get("enum", {})
 
 
 def _is_marked_as_signed(attributes: Mapping[str, Any]) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from ...system.errors import ArgumentError
+from ...system.wording import Phrase
 from ..libraries.sliced import is_frame
 from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
 from .labels import are_positions, check_levels, check_positions, comparing
@@ -31,7 +32,7 @@ def axes_of(array: Any) -> list[Axis]:
     return [Axis(*pair) for pair in zip(names, labels, strict=True)]
 
 
-def check_labels(axis: Axis, partner_axis: Axis, argument: str, partner: str, remedy: str = "") -> None:
+def check_labels(axis: Axis, partner_axis: Axis, argument: str, partner: str, remedy: str | Phrase = "") -> None:
     """Raise ArgumentError if the labels of an axis of ``argument`` contradict those of the axis of ``partner``.
 
     Axes without labels, or of different lengths, are not compared. A ``remedy`` replaces the usual advice.

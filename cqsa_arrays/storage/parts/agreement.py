@@ -129,10 +129,11 @@ def _refuse_unreadable(array: StoredArray, found: AxisPieces, argument: str) -> 
     for axis, unreadable in found.unreadable.items():
         if axis != array.token_axis and len(unreadable) + len(found.pieces[axis]) > 1:
             sentence = f"the labels of its parts cannot be compared: {unreadable[0].reason}"
-            remedy = Advice(
+            advice = Advice(
                 "To join them by position, pass a list of the files to cqsa.open.",
                 "Repair or remove that coordinate, or use a pattern that does not match its file.",
             )
+            remedy = Phrase.of(advice)
             raise ArgumentError(argument, array.pattern, "parts with readable labels", remedy, sentence=sentence)
 
 
