@@ -8,6 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from ..durable import KnownInput, describe_inputs
+from ..durable.provenance.hash_cost import cheap_in_memory
+from ..durable.provenance.inputs import with_full_hashes
 from ..engine import Inputs
 from ..system.json_text import Encoded, json_text
 from ..version import __version__
@@ -27,7 +29,13 @@ def known_inputs(job: Job) -> dict[str, KnownInput]:
     """Return the records by which the inputs are recognized later."""
     request = job.request
     full = request.options.check_inputs == "full"
-    return describe_inputs(job.inputs, os.fspath(request.out), given=request.arrays, full=full)
+    known = describe_inputs(job.inputs, os.fspath(request.out), given=request.arrays, full=full)
+    if full or "lse" not in request.reduction.also_in_file:
+        return known
+    # The file may serve as the forward pass of gradients. Only a hash can show that an array in memory is unchanged.
+    names = cheap_in_memory(known, job.inputs.named, job.plan)
+    hashed = with_full_hashes({name: known[name] for name in names}, job.inputs.named)
+    return known | {name: replace(record, automatic=True) for name, record in hashed.items()}
 
 
 def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, object]:

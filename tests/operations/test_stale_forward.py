@@ -88,6 +88,15 @@ def test_an_array_in_memory_is_trusted_if_a_hash_covers_it(caplog):
     assert not caplog.messages
 
 
+@pytest.mark.parametrize(("tokens", "mask", "saved"), [(3000, MASK, 1), (40_000, None, 1), (40_000, MASK, 0)])
+def test_a_call_hashes_arrays_in_memory_if_that_is_cheap_beside_its_work(tokens, mask, saved):
+    x = np.random.default_rng(0).standard_normal((tokens, 8), "f4")
+    cqsa.attention(x, x, x, mask=mask, out="forward.h5")
+    without_file = cqsa.attention_backward.plan(x, x, x, x, mask=mask)
+    with_file = cqsa.attention_backward.plan(x, x, x, x, mask=mask, forward="forward.h5")
+    assert len(with_file) == len(without_file) - saved
+
+
 @pytest.mark.parametrize("began_with_file", [False, True])
 def test_a_job_goes_on_as_it_began(began_with_file):
     x = in_npy(values())

@@ -1,4 +1,4 @@
-"""Decide whether a new job hashes its inputs in full without being asked.
+"""Decide whether a new job or output hashes its inputs in full without being asked.
 
 The output records the hashes, and its bytes must not depend on the machine. So both times are estimated from bytes and
 operations, at fixed rates: no clock, calibration, budget or number of threads counts. The caller's time limit does,
@@ -20,6 +20,8 @@ from .inputs import KnownInput, array_key
 # Hashing is cheap if it takes at most this long, or this share of the job.
 CHEAP_S = 1.0
 CHEAP_SHARE = 0.03
+# A call that is not durable may be short, so it spends only about as long as it takes to make its file.
+CHEAP_FOR_A_CALL_S = 0.002
 # Beyond CHEAP_S, it must also take less than this share of a time limit.
 TIME_LIMIT_SHARE = 0.5
 # Reading and SHA-256 on one core without instructions for it.
@@ -50,12 +52,18 @@ def cheap_to_hash(
     return _all_if_cheap(stored, known, sources, plans, max_time_s) + small
 
 
+def cheap_in_memory(known: Mapping[str, KnownInput], sources: Mapping[str, Source], plan: Plan) -> list[str]:
+    """Return the names of the ``known`` inputs in memory that a call which is not durable hashes: all or none."""
+    names = [name for name in known if known[name].hints is None and _is_stored(sources[name].innermost)]
+    limit_s = max(CHEAP_FOR_A_CALL_S, CHEAP_SHARE * _computing_s(plan))
+    return names if _total_hashing_s(names, known, sources) <= limit_s else []
+
+
 def _all_if_cheap(
     names: list[str], known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan],
     max_time_s: float | None,
 ) -> list[str]:  # fmt: skip
-    by_array = {array_key(known[name], sources[name]): known[name] for name in names}
-    hashing_s = sum(map(_hashing_s, by_array.values()))
+    hashing_s = _total_hashing_s(names, known, sources)
     if hashing_s <= CHEAP_S:
         return names
     if max_time_s is not None and hashing_s >= TIME_LIMIT_SHARE * max_time_s:
@@ -70,6 +78,11 @@ def _is_stored(source: Source) -> bool:
     if library_of(source.array) == "xarray":
         return source.array.chunks is None  # otherwise it holds an array of Dask
     return library_of(source.array) in _STORING_LIBRARIES
+
+
+def _total_hashing_s(names: list[str], known: Mapping[str, KnownInput], sources: Mapping[str, Source]) -> float:
+    by_array = {array_key(known[name], sources[name]): known[name] for name in names}
+    return sum(map(_hashing_s, by_array.values()))
 
 
 def _hashing_s(known: KnownInput) -> float:
