@@ -245,11 +245,11 @@ def test_compare_and_verify_accept_an_open_zarr_array_with_a_layout():
 
 @pytest.mark.slow
 def test_the_warnings_of_a_worker_process_reach_the_caller(caplog):
-    wide = xr.DataArray(2**60 + 1000 * np.arange(30)[:, None], {"time": TIMES}, ("time", "feature"))
-    arrays = [wide, wide, LABELLED.assign_coords(time=TIMES + 1)]
-    keywords = {"score": cqsa.gaussian(2000.0)}
+    with_gap = LABELLED.where(LABELLED.time != TIMES[3], -999).assign_attrs(_FillValue=-999)
+    arrays = [LABELLED, LABELLED, with_gap]
+    keywords = {"causal": True}
     expected, warnings = outcome(local, arrays, keywords, caplog)
-    assert len(warnings) == 2  # of the labels, and of a sample that only a worker reads
+    assert len(warnings) == 1  # of NaN in the result, which only a worker sees
     with local_client(processes=True) as client:
         caplog.clear()
         assert_close(on_cluster(arrays, keywords, client)[...], expected)

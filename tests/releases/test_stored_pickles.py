@@ -86,13 +86,13 @@ def test_an_opened_file_looks_for_its_relative_name_in_the_current_folder(tmp_pa
     np.testing.assert_array_equal(opened.points[...], X)
 
 
-def test_an_opened_file_whose_folder_is_gone_warns_and_uses_the_current_folder(tmp_path, monkeypatch, caplog):
+def test_an_opened_file_whose_folder_is_gone_loads_but_reads_no_other_file(tmp_path, monkeypatch):
     content, opened = values_of("83d580b8")["opened file"]
     monkeypatch.chdir(tmp_path)
     (tmp_path / "x.h5").write_bytes(content)
-    assert "points" in opened
-    np.testing.assert_array_equal(opened.points[...], X)
-    assert caplog.text.count("which no longer exists. It is now looked for in the working directory") == 1
+    with pytest.raises(cqsa.StorageError, match=r"which no longer exists\. Open it again"):
+        opened.points[...]
+    np.testing.assert_array_equal(cqsa.open(opened.path).points[...], X)
 
 
 @pytest.fixture

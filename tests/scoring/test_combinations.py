@@ -120,6 +120,8 @@ def test_attention_broadcasts_mask_and_bias_arrays_as_numpy_does():
     q, k, v = rng.standard_normal((3, 2, 3, 2, 9, 4))
     for shape in ((), (2, 1, 1, 1, 9), (3, 2, 9, 9), (1, 3, 1, 9, 1)):
         shown, bias = np.asarray(rng.random(shape) < 0.7), rng.standard_normal(shape)
+        if shape[-2:] == (9, 1):  # a column would cancel, and is refused
+            bias = bias.swapaxes(-2, -1)
         out = cqsa.attention(q, k, v, mask=shown | cqsa.window(0, 0), bias=bias)
         assert_close(out, dense(q, k, v, shown | np.eye(9, dtype=bool), bias))
 

@@ -273,7 +273,10 @@ def test_any_head_with_distant_points_lets_a_call_skip(monkeypatch):
         ({"score": lambda product: product, "bias": cqsa.alibi([1.0])}, "function of products"),
         ({"score": lambda squared_distance, key: key - squared_distance}, "index has no bound"),
         ({"score": NARROW, "mask": lambda query, key: (query * key) % 7 == 0}, "selects single pairs"),
-        ({"score": NARROW, "bias": np.zeros((20_000, 1), "f")}, "differs from query to query"),
+        (
+            {"score": NARROW, "bias": np.broadcast_to(np.zeros((20_000, 1), "f"), (20_000,) * 2)},
+            "differs from query to query",
+        ),
         ({"score": NARROW, "memory": "4MiB"}, "more of the budget"),
     ],
 )
