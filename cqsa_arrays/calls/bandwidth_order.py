@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
-from ..storage import TokenSource, unconverted
+from ..storage import MatchedArray, TokenSource, unconverted
 from ..storage.metadata.dimensions import indexes_of
+from ..storage.metadata.labels import has_same_labels
 from ..storage.metadata.parameter_labels import with_file_labels
 from ..system.errors import ArgumentError
+from .request import Request
 
 
-def check_bandwidth_order(score: object, keys: TokenSource, query_name: str = "q", key_name: str = "k") -> None:
+def check_bandwidth_order(call: Request, keys: TokenSource, query_name: str = "q", key_name: str = "k") -> None:
     """Raise ArgumentError if the columns of ``keys`` are reordered by name, and the bandwidths could follow either.
 
-    ``score`` must be the caller's: one that was matched to the inputs has lost its labels.
+    The ``call`` must have the caller's score: one that was matched to the inputs has lost its labels.
     """
+    score = call.score
     if not isinstance(score, Distance) or len(set(score.bandwidth)) == 1:
         return
-    if "d" not in unconverted(keys).positions or _has_named_bandwidths(score):
+    source = unconverted(keys)
+    if "d" not in source.positions:
         return
-    sentence = f"the bandwidths have no names, and {key_name} has its columns in another order than {query_name}"
+    k = call.k.array if isinstance(call.k, MatchedArray) else call.k
+    if _has_named_bandwidths(score, indexes_of(k)[source.layout.name.index("d")]):
+        return
+    order = f"{key_name} has its columns in another order than {query_name}"
+    sentence = f"the bandwidths have no names of columns, and {order}"
     remedy = (
         "Pass the bandwidths as a Series or DataArray with the labels of the columns, or give both inputs their columns"
         " in the order of the bandwidths."
@@ -27,10 +37,15 @@ def check_bandwidth_order(score: object, keys: TokenSource, query_name: str = "q
     raise ArgumentError("score", "bandwidths without names", "one for each name", remedy, sentence=sentence)
 
 
-def _has_named_bandwidths(score: Distance) -> bool:
+def _has_named_bandwidths(score: Distance, columns: Any) -> bool:
+    """Whether the bandwidths have the labels of the ``columns``. Others, such as a default index, show no order."""
     recipe = recipe_of(score)
     if recipe is None:
         return False
     if recipe.function is with_file_labels:
-        return True
-    return any(labels is not None for labels in indexes_of(recipe.arguments["bandwidth"]))
+        indexes = [axis.labels for parameter in recipe.arguments["parameters"] for axis in parameter.axes]
+    else:
+        indexes = indexes_of(recipe.arguments["bandwidth"])
+    return any(
+        labels is not None and len(labels) == len(columns) and has_same_labels(labels, columns) for labels in indexes
+    )

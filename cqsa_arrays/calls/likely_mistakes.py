@@ -22,4 +22,4 @@ def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
     refuse_missing_batch(request, checked.inputs)
     refuse_query_columns(call, checked)
     if call.score is not None:
-        check_bandwidth_order(call.score, passes[0].inputs.k)
+        check_bandwidth_order(call, passes[0].inputs.k)

@@ -71,3 +71,18 @@ def test_reordered_rows_or_heads_are_no_reason_to_refuse(caplog):
     cqsa.log_sum_exp(x, x[::-1], score=cqsa.gaussian(WIDTHS))
     cqsa.attention(Q, K, K[::-1], score=cqsa.gaussian(WIDTHS))
     assert not caplog.messages
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+@pytest.mark.parametrize("labels", [[0, 1, 2], ["east", "north", "up"]])
+def test_labels_of_bandwidths_must_be_those_of_the_columns(labels, in_file, tmp_path):
+    def score(widths):
+        if not in_file:
+            return cqsa.gaussian(widths)
+        widths.rename("h").to_xarray().to_netcdf(tmp_path / "h.nc")
+        return cqsa.gaussian(f"{tmp_path}/h.nc:/h")
+
+    with pytest.raises(cqsa.ArgumentError, match="the bandwidths have no names"):
+        cqsa.log_sum_exp(TURNED, K, score=score(pd.Series(WIDTHS, labels)))
+    result = cqsa.log_sum_exp(TURNED, K, score=score(pd.Series(WIDTHS, K.columns)[TURNED.columns]))
+    np.testing.assert_allclose(result, cqsa.log_sum_exp(Q, K, score=cqsa.gaussian(WIDTHS)))

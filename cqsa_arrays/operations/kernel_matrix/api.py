@@ -264,7 +264,7 @@ def matrix_of(request: Request) -> KernelMatrix:
         products = Products(checked)
         _warn_of_missing_points(checked)
         check_stored_values(checked, _NAMES)
-        check_bandwidth_order(request.score, checked.inputs.k, _NAMES["q"], _NAMES["k"])
+        check_bandwidth_order(request, checked.inputs.k, _NAMES["q"], _NAMES["k"])
         rows = axis_of_points(named_array(x, "x", None, options))
         columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))
         watch.check()
