@@ -28,6 +28,8 @@ logger = logging.getLogger("cqsa_arrays")
 MAX_VARIANTS = 4
 # Advice spells out a list of at most this many parts.
 MAX_LISTED = 4
+# Labels that restart in each part may begin this share of a step apart.
+START_JITTER = 0.1
 _OVERLAP_ADVICE = Advice(
     "The parts overlap. Cut the overlap from the files. To read them as they are, pass a list of them to cqsa.open.",
     "The parts overlap. Cut the overlap from the files, or use a pattern that matches no two that overlap.",
@@ -316,6 +318,8 @@ def _doubt_of_order(array: StoredArray, pieces: Sequence[Piece]) -> Doubt | None
 
 def _restart(pieces: Sequence[Piece]) -> bool:
     """Whether the labels begin anew in each part, like the steps of runs. The first part may begin in the middle."""
+    if _begin_together(pieces):
+        return True
     first, second = pieces[:2]
     if any(piece.ends.min() != second.ends.min() for piece in pieces[2:]):
         return False
@@ -323,6 +327,14 @@ def _restart(pieces: Sequence[Piece]) -> bool:
         return True
     are_numbers = first.ends.dtype.kind in "iuf"
     return bool(are_numbers and len(pieces) > 2 and second.ends.min() < first.ends.min() <= second.ends.max())
+
+
+def _begin_together(pieces: Sequence[Piece]) -> bool:
+    """Whether the first labels of the pieces differ by much less than a step, as measured times or depths do."""
+    starts = [piece.ends[0] for piece in pieces]
+    spread = max(starts) - min(starts)
+    steps = ((piece.ends.max() - piece.ends.min()) / max(1, len(piece.origin) - 1) for piece in pieces)
+    return bool(not spread or spread < min(steps) * START_JITTER)
 
 
 def _order_advice(array: StoredArray, pieces: Sequence[Piece], *, falls: bool) -> Advice:

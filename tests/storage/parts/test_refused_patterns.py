@@ -110,6 +110,8 @@ def test_a_step_in_two_parts_is_refused(overlap):
         pytest.param(np.tile(np.arange(4), 3), id="steps that restart"),
         pytest.param(np.tile(SERIES.time.values[:4], 3), id="dates that restart"),
         pytest.param([2, 3, 4, 5, 0, 1, 2, 3, 0, 1, 2, 3], id="a first part that begins later"),
+        pytest.param([9, 6, 3, 0, 9, 7, 5, 3, 9, 8, 7, 6], id="falling steps that restart"),
+        pytest.param([0.02, 1, 2, 3, 0.05, 1, 2, 4, 0.01, 1, 3, 5], id="measured times that restart"),
         pytest.param(np.arange(12) // 3, id="several rows for a time"),
         pytest.param(-np.arange(12), id="falling"),
         pytest.param(None, id="no labels"),
