@@ -20,7 +20,6 @@ from ..planner.whole_plan import HasWholeKernel
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, GivenArray, causal_offsets
 from ..scoring.masking.intervals import Causal, Full, Window
-from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
 from ..storage import SUPPORTED, Layout, MatchedArray, as_array
 from ..storage.libraries.host import base_memmap, is_mapped
@@ -132,8 +131,6 @@ def describe_call(request: Request) -> CallDescription | None:
         return None
     if request.scale is not None and not request.scale:  # 0.0 equals -0.0, but its scores have another sign
         return None
-    if request.score is not None and recipe_of(request.score):
-        return None
 
     arguments = {"q": request.q, "k": request.k, "v": request.v, "bias": request.bias, **request.others}
     identified: tuple[object, ...] = () if request.distance_bias is None else (request.distance_bias,)
@@ -182,8 +179,6 @@ def describe_call(request: Request) -> CallDescription | None:
 
 def _arrays_of_mask(mask: Mask) -> dict[str, Any] | None:
     """Return the user's arrays in ``mask`` by their names as inputs; None unless checks take the mask as it is."""
-    if recipe_of(mask):
-        return None
     if not isinstance(mask, Condition):
         return {}
     parts = mask.arrays
@@ -195,7 +190,10 @@ def _arrays_of_mask(mask: Mask) -> dict[str, Any] | None:
 def _described_arrays(
     request: Request, arguments: dict[str, Any]
 ) -> tuple[dict[str, Any], tuple[ArrayKey, ...]] | None:
-    """Return the ``arguments`` as NumPy or CuPy arrays, and their keys; None if a key would not be enough."""
+    """Return the ``arguments`` as NumPy or CuPy arrays, and their keys; None if a key would not be enough.
+
+    Such arrays have no labels, so those of a mask or score cannot affect the call.
+    """
     keys_may_grow = isinstance(request.reduction, HasWholeKernel)
     arrays = {}
     array_keys = []

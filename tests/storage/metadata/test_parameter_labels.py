@@ -2,6 +2,7 @@
 
 import pickle
 from contextlib import contextmanager
+from unittest import mock
 
 import h5py
 import netCDF4
@@ -11,6 +12,7 @@ import xarray
 import zarr
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import run
 from cqsa_arrays.cli.main import main
 from cqsa_arrays.scoring.recipes import recipe_of
 from cqsa_arrays.storage.metadata import parameter_labels
@@ -138,3 +140,19 @@ def test_a_command_refuses_ids_in_another_order(tmp_path, monkeypatch, capsys):
     assert "Save it in the order of the input" in " ".join(capsys.readouterr().err.split())
     assert main([*command, "same.nc:/p"]) == 0
     np.testing.assert_allclose(cqsa.open("out.h5:/out")[...], cqsa.attention(X, X, X, mask=cqsa.segments(IDS)))
+
+
+@pytest.mark.parametrize("use", ["ids", "key ids", "lengths", "offsets", "bandwidths", "slopes"])
+def test_a_loop_over_plain_arrays_is_checked_once_and_spares_no_labelled_call(use, tmp_path):
+    array, settings_of = USES[use]
+    array.to_netcdf(tmp_path / "p.nc")
+    settings = settings_of(f"{tmp_path}/p.nc:/p")
+    x = X.values
+    expected = cqsa.attention(x, x, x, **settings_of(array.values))
+    np.testing.assert_allclose(cqsa.attention(x, x, x, **settings), expected)
+    with mock.patch.object(run, "check_call", wraps=run.check_call) as checks:
+        np.testing.assert_allclose(cqsa.attention(x, x, x, **settings), expected)
+    assert not checks.called
+    mirrored = X.isel({array.dims[0]: slice(None, None, -1)})
+    with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+        cqsa.attention(mirrored, mirrored, mirrored, **settings)
