@@ -294,7 +294,8 @@ def _compare(parameter: Parameter, axes: Mapping[str, _Axes]) -> None:
         for name in partner[0] if letter == "n" else "qk":
             input_axis = Axis(axes[name].name_of(letter), axes[name].labels_of(letter))
             if axis.labels is not None and input_axis.labels is not None and len(axis.labels) == len(input_axis.labels):
-                check_labels(axis, input_axis, parameter.argument, name, Phrase.of(_REORDERING))
+                remedy = Phrase.of(_REORDERING)
+                check_labels(axis, input_axis, parameter.argument, name, remedy, of_features=letter == "d")
                 break
 
 

@@ -32,7 +32,9 @@ def axes_of(array: Any) -> list[Axis]:
     return [Axis(*pair) for pair in zip(names, labels, strict=True)]
 
 
-def check_labels(axis: Axis, partner_axis: Axis, argument: str, partner: str, remedy: str | Phrase = "") -> None:
+def check_labels(
+    axis: Axis, partner_axis: Axis, argument: str, partner: str, remedy: str | Phrase = "", *, of_features: bool = False
+) -> None:
     """Raise ArgumentError if the labels of an axis of ``argument`` contradict those of the axis of ``partner``.
 
     Axes without labels, or of different lengths, are not compared. A ``remedy`` replaces the usual advice.
@@ -44,7 +46,7 @@ def check_labels(axis: Axis, partner_axis: Axis, argument: str, partner: str, re
     try:
         with comparing(argument, partner):
             check_levels(axis.labels, partner_axis.labels, argument, partner)
-            check_positions(axis.labels, partner_axis.labels, argument, partner)
+            check_positions(axis.labels, partner_axis.labels, argument, partner, of_features=of_features)
     except ArgumentError as error:
         raise error.with_remedy(remedy or error.remedy) from None
 

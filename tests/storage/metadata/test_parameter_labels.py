@@ -156,3 +156,9 @@ def test_a_loop_over_plain_arrays_is_checked_once_and_spares_no_labelled_call(us
     mirrored = X.isel({array.dims[0]: slice(None, None, -1)})
     with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
         cqsa.attention(mirrored, mirrored, mirrored, **settings)
+
+
+def test_shifted_names_of_bandwidths_in_a_file_are_no_lag(tmp_path):
+    USES["bandwidths"][0].assign_coords(column=["b", "c", "d"]).to_netcdf(tmp_path / "p.nc")
+    with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+        cqsa.log_sum_exp(X, X, score=cqsa.gaussian(f"{tmp_path}/p.nc:/p"))
