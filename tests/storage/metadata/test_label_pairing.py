@@ -175,14 +175,23 @@ def test_unreadable_labels_of_a_part_are_refused_only_beside_others(tmp_path):
     X[2:].to_dataset(name="x").to_netcdf(tmp_path / "x-2.nc")
     with h5py.File(tmp_path / "x-2.nc", "a") as file:
         file["lat"].attrs["scale_factor"] = "broken"
-    with pytest.raises(cqsa.ArgumentError, match=r"parts cannot be compared.*x-2.nc:/lat cannot be read.*a list"):
-        cqsa.attention(X.values, f"{tmp_path}/x-*.nc:/x", X.values)
-    name = cqsa.open([f"{tmp_path}/x-{number}.nc:/x" for number in (1, 2)])
+    name = f"{tmp_path}/x-*.nc:/x"
     expected = cqsa.attention(X.values, X.values, X.values)
     for v in (name, X.values):
         np.testing.assert_allclose(cqsa.attention(X, name, v), expected)
     with pytest.raises(cqsa.ArgumentError, match=r"v: its labels cannot be compared.*x-2.nc:/lat cannot be read"):
         cqsa.attention(X, name, X)
+
+
+def test_a_pattern_with_unreadable_labels_of_its_columns_is_refused(tmp_path):
+    X.T[:2].to_dataset(name="x").to_netcdf(tmp_path / "x-1.nc")
+    X.T[2:].to_dataset(name="x").to_netcdf(tmp_path / "x-2.nc")
+    with h5py.File(tmp_path / "x-2.nc", "a") as file:
+        file["lat"].attrs["scale_factor"] = "broken"
+    with pytest.raises(cqsa.ArgumentError, match=r"parts cannot be compared.*x-2.nc:/lat cannot be read.*a list"):
+        cqsa.log_sum_exp(X.values, f"{tmp_path}/x-*.nc:/x")
+    listed = cqsa.open([f"{tmp_path}/x-{number}.nc:/x" for number in (1, 2)])
+    np.testing.assert_allclose(cqsa.log_sum_exp(X.values, listed), cqsa.log_sum_exp(X.values, X.values.T))
 
 
 def test_unreadable_labels_are_refused_only_beside_others(tmp_path):
