@@ -303,6 +303,8 @@ def encoding_of(
     attributes = unapplied_attributes(dataset)
     implied_fills = _implied_fills(dataset, dtype) + _default_fills_in_xarray(array, dtype, elements)
     no_data = _no_data(dataset, dtype)
+    if argument.startswith("mask"):  # a 0 hides its key, whether it is a gap or a flag
+        no_data = {name: value for name, value in no_data.items() if np.any(value)}
     if not attributes and not implied_fills and not no_data:
         return None
     marks = {name: value for name, value in attributes.items() if is_mark(name, value)}

@@ -192,3 +192,11 @@ def test_floats_without_zeros_and_integers_are_not_refused(caplog):
     assert_read_as(xr.DataArray(COUNTS / 2, dims=DIMS, attrs={"_FillValue": 0}), COUNTS / 2)
     assert not caplog.messages
     assert_read_as(xr.DataArray(WITH_ZEROS.astype("u2"), dims=DIMS, attrs={"_FillValue": 0}), EXPECTED)
+
+
+def test_a_mask_whose_nodata_is_zero_has_no_doubtful_flags():
+    keep = np.array([True, False, False, True] * 5)
+    flags = xr.DataArray(keep.astype("u1"), name="flags", attrs={"nodata": 0})
+    flags.to_netcdf("flags.nc")
+    for mask in (flags, "flags.nc:/flags"):
+        np.testing.assert_allclose(cqsa.attention(X, X, X, mask=mask), cqsa.attention(X, X[keep], X[keep]))
