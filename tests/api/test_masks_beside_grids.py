@@ -256,7 +256,7 @@ PAIRS = np.broadcast_to(True, (IMAGE.cells, IMAGE.cells))
         ({"mask": NEAR & (lambda query, key: (query + key) % 3 > 0)}, "evaluated for each pair"),
         ({"mask": NEAR & (cqsa.window(9, 9) | cqsa.global_tokens(1))}, "several ranges of keys"),
         ({"mask": NEAR & PAIRS}, "an element for each pair"),
-        ({"mask": NEAR, "bias": np.zeros((IMAGE.cells, 1), "f4")}, "the bias array"),
+        ({"mask": NEAR, "bias": np.broadcast_to(np.zeros((IMAGE.cells, 1), "f4"), PAIRS.shape)}, "the bias array"),
         ({"mask": cqsa.grid_window(IMAGE.shape, (2, 17))}, "so wide a window"),
         ({"mask": NEAR, "options": cqsa.Options(kernel="numba")}, "the Numba kernel"),
         ({"mask": NEAR & cqsa.lengths(9), "device": "cuda:a100"}, "only the tiled kernels take lengths"),

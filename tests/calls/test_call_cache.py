@@ -58,7 +58,7 @@ def test_every_field_of_a_request_and_its_options_is_in_the_key() -> None:
         "options": cqsa.Options(threads=1),
         "state": replace(NO_STATE, expected_runs=2),
     }
-    for_errors = "batch_axes", "given_shapes", "files_read_earlier"
+    for_errors = "batch_axes", "given_shapes", "files_read_earlier", "scoring_note"
     names = [field.name for field in fields(Request) if field.name not in for_errors]
     changed = [replace(request, **{name: special.get(name, 7)}) for name in names]
     changed += [replace(request, options=cqsa.Options(**{field.name: 7})) for field in fields(cqsa.Options)]

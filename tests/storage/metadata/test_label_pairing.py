@@ -44,7 +44,7 @@ UNRELATED = {
 ALIKE = {
     "equal": (X, X.copy()),
     "one without labels": (X, X.values),
-    "names only": (X, X.drop_vars(X.coords)),
+    "names only": (X, X.drop_vars(X.coords).copy()),
     "float32 latitudes": (X, X.assign_coords(lat=X["lat"].astype("f4"))),
     "frame and xarray": (FRAME, X),
     "default index": (pd.DataFrame(X.values), X),
