@@ -253,11 +253,10 @@ def with_matched_parameters(request: Request) -> Request:
         return request
     if not (recipe_of(request.mask) or recipe_of(request.score) or recipe_of(request.distance_bias)):
         return request
-    q = arguments.named_array(request.q, "q", request.layout, request.options)
-    k = arguments.named_array(request.k, "k", request.layout, request.options)
-    mask = match_parameters(request.mask, q, k, request.layout)
-    score = match_parameters(request.score, q, k, request.layout)
-    distance_bias = match_parameters(request.distance_bias, q, k, request.layout)
+    q, k, v = (arguments.named_array(request.argument(name), name, request.layout, request.options) for name in "qkv")
+    mask = match_parameters(request.mask, q, k, v, request.layout)
+    score = match_parameters(request.score, q, k, v, request.layout)
+    distance_bias = match_parameters(request.distance_bias, q, k, v, request.layout)
     return replace(request, mask=mask, score=score, distance_bias=distance_bias)
 
 
@@ -286,8 +285,8 @@ def _open_pairs(
         array = column_as_begun(part.array, name, request)
         if part.is_transposed:
             array = arguments.named_array(array, "mask", None, options)
-            q, k = (arguments.named_array(given[side], side, request.layout, options) for side in "qk")
-            reordered = match_transposed_mask(array, q, k, request.layout)
+            q, k, v = (arguments.named_array(given[side], side, request.layout, options) for side in "qkv")
+            reordered = match_transposed_mask(array, q, k, v, request.layout)
             return open_array(array, "mask", transposed=True) if reordered is None else open_array(reordered, "mask")
         matched = arguments.matched_arguments(given | {"mask": array}, request.layout, options)
         return open_array(matched["mask"], "mask")

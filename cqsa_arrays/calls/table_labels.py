@@ -24,8 +24,8 @@ def labelled_tables(node: Node, argument: str) -> list[Parameter]:
 
 
 def check_table_labels(request: Request, node: Node, argument: str) -> None:
-    """Raise ArgumentError if a table of the mask or score ``argument`` has labels that contradict those of q or k."""
+    """Raise ArgumentError if a table of the mask or score ``argument`` has labels that contradict the inputs."""
     parameters = labelled_tables(node, argument) if request.needs_matching else []
     if parameters:
-        q, k = (named_array(request.argument(name), name, request.layout, request.options) for name in "qk")
-        compare_parameters(parameters, q, k, request.layout)
+        q, k, v = (named_array(request.argument(name), name, request.layout, request.options) for name in "qkv")
+        compare_parameters(parameters, q, k, v, request.layout)

@@ -183,11 +183,11 @@ def _feature_order(labels: Any, argument: str, feature: str, earlier: list[tuple
     return None
 
 
-def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None) -> Any:
+def match_parameters(mask_or_score: Any, q: Any, k: Any, v: Any, layout: str | None) -> Any:
     """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
     if recipe_of(mask_or_score) is None:
         return mask_or_score
-    axes = _axes_of_both(q, k, layout)
+    axes = _axes_of_inputs(q, k, v, layout)
     values = nested_operands([mask_or_score])
     # By the id of each value: whether it serves transposed, or not, or both.
     uses: dict[int, set[bool]] = defaultdict(set, {id(mask_or_score): {False}})
@@ -202,35 +202,51 @@ def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None) -> 
     return rebuilt[id(mask_or_score), False]
 
 
-def match_transposed_mask(array: Any, q: Any, k: Any, layout: str | None) -> MatchedArray | None:
+def match_transposed_mask(array: Any, q: Any, k: Any, v: Any, layout: str | None) -> MatchedArray | None:
     """Return the array of a transposed mask with a row for each query, if its labels reorder it; otherwise None."""
     pairs = _axes_of(array, "mask", None)
     if not pairs.letters:
         return None
     pairs.letters = pairs.letters.translate(str.maketrans("nd", "dn"))
-    positions = _match_labels(_axes_of_both(q, k, layout) | {"mask": pairs}, "mask")
+    positions = _match_labels(_axes_of_inputs(q, k, v, layout) | {"mask": pairs}, "mask")
     return MatchedArray(array, Layout(pairs.letters), positions) if positions else None
 
 
 def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
     """Raise ArgumentError if a vector with a value for each head has labels that contradict those of q and k."""
-    compare_parameters([Parameter(argument, kept_axes(array, argument), ("qh",))], q, k, layout)
+    compare_parameters([Parameter(argument, kept_axes(array, argument), ("qh",))], q, k, None, layout)
 
 
-def compare_parameters(parameters: list[Parameter], q: Any, k: Any, layout: str | None) -> None:
-    """Raise ArgumentError if the labels of ``parameters`` contradict those of q and k."""
-    axes = _axes_of_both(q, k, layout)
+def compare_parameters(parameters: list[Parameter], q: Any, k: Any, v: Any, layout: str | None) -> None:
+    """Raise ArgumentError if the labels of ``parameters`` contradict those of the inputs."""
+    axes = _axes_of_inputs(q, k, v, layout)
     for parameter in parameters:
         _compare(parameter, axes)
 
 
-def _axes_of_both(q: Any, k: Any, layout: str | None) -> dict[str, _Axes]:
-    """Return the axes of q and k by name, with the letters that a call gives them."""
-    axes = {"q": _axes_of(q, "q", layout), "k": _axes_of(k, "k", layout)}
+def _axes_of_inputs(q: Any, k: Any, v: Any, layout: str | None) -> dict[str, _Axes]:
+    """Return the axes of q, k and v by name, with the letters that a call gives them."""
+    axes = {"q": _axes_of(q, "q", layout), "k": _axes_of(k, "k", layout), "v": _axes_of(v, "v", layout)}
     if layout is None:
         _choose_query_axes(axes["q"], axes["k"])
     axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
+    axes["v"].letters = axes["v"].letters_for(axes["k"].letter_by_name or axes["q"].letter_by_name)
     return axes
+
+
+def _compare_with_values(labels: Any, argument: str, partner: str, axes: Mapping[str, _Axes]) -> None:
+    """Raise ArgumentError if ``labels`` belong to keys that have none, and contradict those of the rows of v.
+
+    They reorder nothing, because nothing says that k has the order of v rather than theirs.
+    """
+    if labels is None or partner != "kn" or argument == "v" or axes["k"].labels_of("n") is not None:
+        return
+    row_labels = axes["v"].labels_of("n")
+    if row_labels is None:
+        return
+    if any(not isinstance(side, StoredLabels) and are_positions(side) for side in (labels, row_labels)):
+        return
+    check_labels(Axis(None, labels), Axis(None, row_labels), argument, "v", Phrase.of(_REORDERING))
 
 
 def _recipe(value: Any) -> Recipe:
@@ -267,6 +283,7 @@ def _rebuild(
             arguments["key_ids"] = ids
         else:  # both sides follow the queries of the call
             is_transposed = False
+            _compare_with_values(next(reversed(indexes_of(ids)), None), "query_ids", "kn", axes)
     for name, partners in recipe.partners.items():
         array: Any = arguments.get(name)
         if not (has_labels(array) and array.ndim):
@@ -289,6 +306,7 @@ def _compare(parameter: Parameter, axes: Mapping[str, _Axes]) -> None:
     """Raise ArgumentError if the names or labels of a ``parameter`` contradict those of its partners."""
     partners = parameter.partners[len(parameter.partners) - len(parameter.axes) :]
     for axis, partner in zip(parameter.axes, partners, strict=True):
+        _compare_with_values(axis.labels, parameter.argument, partner, axes)
         letter = partner[1:]
         # q and k share all axes but the tokens, and some arguments have a value for each key head.
         for name in partner[0] if letter == "n" else "qk":
@@ -314,6 +332,7 @@ def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping
     values = read_whole(array, argument)
     indexes = indexes_of(array)
     for axis, (labels, partner) in enumerate(zip(indexes, partners, strict=True)):
+        _compare_with_values(labels, argument, partner, axes)
         name = partner[0]
         letter = partner[1]
         if letter != "n" and _yields_to_keys(labels, axes[name].labels_of(letter), axes["k"].labels_of(letter)):
@@ -460,6 +479,7 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
     positions = {}
     for letter, partner in _PARTNERS.get(argument, _LIKE_RESULT).items():
         labels = input_axes.labels_of(letter)
+        _compare_with_values(labels, argument, partner, axes)
         wanted = axes[partner[0]].labels_of(partner[1])
         indices = _reordering(labels, wanted, argument, partner)
         if indices is not None:

@@ -162,3 +162,24 @@ def test_shifted_names_of_bandwidths_in_a_file_are_no_lag(tmp_path):
     USES["bandwidths"][0].assign_coords(column=["b", "c", "d"]).to_netcdf(tmp_path / "p.nc")
     with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
         cqsa.log_sum_exp(X, X, score=cqsa.gaussian(f"{tmp_path}/p.nc:/p"))
+
+
+OF_THE_KEYS = {
+    "bias": lambda numbers: {"bias": numbers},
+    "mask": lambda numbers: {"mask": numbers > 1},
+    "ids": lambda numbers: {"mask": cqsa.segments(numbers)},
+    "key ids": lambda numbers: {"mask": cqsa.segments(np.arange(6) // 2, numbers)},
+    "table": lambda numbers: {"score": lambda product, key: product + cqsa.table(numbers)[key]},
+}
+
+
+@pytest.mark.parametrize("role", OF_THE_KEYS)
+def test_keys_without_labels_have_those_of_the_values(role):
+    v = X[0, 0]
+    points = v.values
+    numbers = xarray.DataArray([0, 0, 1, 2, 2, 2], {"time": v["time"]})
+    expected = cqsa.attention(points, points, points, **OF_THE_KEYS[role](numbers.values))
+    with pytest.raises(cqsa.ArgumentError, match=r"do not match those of v.*reindex"):
+        cqsa.attention(points, points, v, **OF_THE_KEYS[role](numbers[::-1]))
+    for accepted in (numbers[::-1].reindex(time=v["time"]), numbers.to_series().reset_index(drop=True)):
+        np.testing.assert_allclose(cqsa.attention(points, points, v, **OF_THE_KEYS[role](accepted)), expected)
