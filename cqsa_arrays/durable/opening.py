@@ -33,6 +33,7 @@ from .provenance.inputs import KnownInput, read_known_inputs
 from .records.call_record import unfinished_passes
 from .records.earlier_records import is_same_mask, is_unbound
 from .records.folder import MAX_RETRIES, JobFolder, JobPaths, list_files
+from .records.held_hashes import hashes_agree
 from .records.job_record import HELD_VALUES_HASH, JobRecord, choice, read_job_record
 from .records.near_key_files import begins_afresh, require_findings, store_findings
 from .records.record_file import damaged, exists_now, link_once, write_record, write_record_once
@@ -363,7 +364,8 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
     _check_same_inputs(setup, job)
     require_findings(setup.folder, job, setup.plan)
     check_same_problem(setup.problem, job.problem, setup.name)
-    if job.held_values_hash not in ("", setup.held_values_hash):  # early releases have recorded none
+    # Early releases have recorded no values.
+    if job.held_values_hash and not hashes_agree(job.held_values_hash, setup.held_values_hash):
         sentence = f"it holds other numbers, text or arrays than when the job of {setup.name} began"
         remedy = Phrase.of("Restore them to continue the job. ", OR_START_OVER)
         raise ArgumentError("function", "other values", "those of the unfinished job", remedy, sentence=sentence)

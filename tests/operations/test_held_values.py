@@ -122,6 +122,26 @@ def test_what_the_function_changes_itself_does_not_count(step):
         np.testing.assert_array_equal(run(function, threads=1), clip(X, 2.5))
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "W = None\ndef load():\n global W; W = np.ones(8, 'f4')\ndef weight():\n W is None and load(); return W",
+        "CACHE = {}\ndef find(table): return table.setdefault(8, np.ones(8, 'f4'))\nweight = lambda: find(CACHE)",
+        "class C:\n w = None\n def load(self): self.w = np.ones(8, 'f4')\n"
+        "M = C()\ndef weight():\n M.w is None and M.load(); return M.w",
+    ],
+    ids=["global", "dict", "attribute"],
+)
+def test_a_value_that_a_helper_loads_once_does_not_count(source):
+    source += "\ndef function(rows): return np.minimum(rows * weight(), TOP)"
+    function = defined(source, TOP=2.5)
+    one_lane(function)
+    with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+        one_lane(defined(source, TOP=3.0))
+    for _ in range(2):
+        np.testing.assert_array_equal(run(function), clip(X, 2.5))
+
+
 def test_different_values_have_different_hashes():
     values = [
         None, 0, 1, 2**53, 2**53 + 1, 10**5000, 0.1, np.float32(0.1), np.inf, -np.inf, np.nan, 1j, 2j, Fraction(1, 3),
@@ -159,7 +179,7 @@ def test_odd_values_raise_no_error():
     recursive = defined("def function(rows): return function(rows)")
     values = (nested, dead_proxy, np.timedelta64(1, "s"), cycle, recursive)
     for function in (unset, np.tanh, float, *map(in_closure, values)):
-        assert len(held_values_hash(function)) == 64
+        assert held_values_hash(function)
 
 
 def test_the_hash_is_the_same_in_every_process():

@@ -18,6 +18,7 @@ from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..records.earlier_records import is_same_mask, upgraded
+from ..records.held_hashes import hashes_agree
 from ..records.job_record import HELD_VALUES_HASH
 from ..setup import Setup
 from .inputs import KnownInput, differences, read_inputs
@@ -116,7 +117,7 @@ def refuse_other_result(setup: Setup) -> None:
 
 
 def _has_held_values(setup: Setup, attributes: Mapping[str, object]) -> bool:
-    return attributes.get(HELD_VALUES_HASH, setup.held_values_hash) == setup.held_values_hash
+    return hashes_agree(str(attributes.get(HELD_VALUES_HASH, setup.held_values_hash)), setup.held_values_hash)
 
 
 def _refuse_other_parts(setup: Setup, stored: Mapping[str, KnownInput]) -> None:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ...durable.records.held_hashes import joined_hashes
 from ...storage.metadata.conventions import library_of
 from ...system.gpu_scope import to_host
 
@@ -67,13 +68,24 @@ def held_values(function: object) -> list[HeldValue]:
 
 
 def held_values_hash(function: object, before: list[HeldValue] | None = None) -> str:
-    """Return the SHA-256 of the ``held_values``, without those that have changed since ``before``."""
-    return _hash_of([value for value in held_values(function) if before is None or value in before])
+    """Return the record of the ``held_values``. Those that have changed since ``before`` agree with any value."""
+    texts: dict[str, str | None] = {}
+    for value in held_values(function):
+        if before is not None and value not in before:
+            texts[value.place] = None
+        elif value.texts != [_OTHER]:
+            texts[value.place] = json.dumps(value.texts)
+    return joined_hashes(texts)
 
 
 def plain_values_hash(function: object) -> str:
     """Return the hash in jobs of releases before 0.11. It covers numbers, text and tuples of them, even counters."""
-    return _hash_of([HeldValue(place, _texts_of(found, _plain_contents)) for place, _, found in _places(function)])
+    digest = sha256()
+    for place, _, found in _places(function):
+        texts = _texts_of(found, _plain_contents)
+        if texts != [_OTHER]:
+            digest.update(json.dumps([place, texts]).encode())
+    return digest.hexdigest()
 
 
 def code_text(code: object) -> str:
@@ -81,14 +93,6 @@ def code_text(code: object) -> str:
     if isinstance(code, CodeType):
         return repr((code.co_code, code.co_names, *map(code_text, code.co_consts)))
     return repr(sorted(map(repr, code)) if isinstance(code, frozenset) else code)
-
-
-def _hash_of(values: list[HeldValue]) -> str:
-    digest = sha256()
-    for value in values:
-        if value.texts != [_OTHER]:
-            digest.update(json.dumps(value).encode())
-    return digest.hexdigest()
 
 
 def _places(function: Any) -> Iterator[tuple[str, str, _Found]]:
