@@ -5,7 +5,7 @@ import sys
 import weakref
 from decimal import Decimal
 from fractions import Fraction
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,6 +20,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable import JobFolder, Share
 from cqsa_arrays.durable.records.record_file import read_record, write_record
+from cqsa_arrays.operations.layers import held_values
 from cqsa_arrays.operations.layers.held_values import held_values_hash, plain_values_hash
 
 # Both limits of the tests, 2.5 and 3, leave the first rows as they are.
@@ -60,6 +61,24 @@ class Clipper:
         return self.clip(rows)
 
 
+class Limits:
+    __slots__ = ("__dict__", "slot")
+
+    def __init__(self, top):
+        self.slot = self._top = top
+
+    @property
+    def top(self):
+        return self._top
+
+    @cached_property
+    def tops(self):
+        return np.full(8, self._top, "f4")
+
+    def __call__(self, rows):
+        return np.minimum(rows, self._top)
+
+
 HOLDERS = {
     "closure": in_closure,
     "default": lambda top: lambda rows, top=top: np.minimum(rows, top),
@@ -77,6 +96,12 @@ HOLDERS = {
     "series": lambda top: defined("def function(rows): return np.minimum(rows, S.values)", S=pd.Series([top] * 8)),
     "attribute": lambda top: defined("def function(rows): return np.minimum(rows, A.top)", A=SimpleNamespace(top=top)),
     "attribute of self": lambda top: Clipper(top).apply,
+    "slot": lambda top: defined("def function(rows): return np.minimum(rows, L.slot)", L=Limits(top)),
+    "property": lambda top: defined("def function(rows): return np.minimum(rows, L.top)", L=Limits(top)),
+    "cached property": lambda top: defined("def function(rows): return np.minimum(rows, L.tops)", L=Limits(top)),
+    "called object": lambda top: defined("def function(rows): return L(rows)", L=Limits(top)),
+    "long list": lambda top: defined("def function(rows): return np.minimum(rows, L[-1])", L=[*range(2000), top]),
+    "long dict": lambda top: defined("function = lambda x: np.minimum(x, D[0])", D=dict.fromkeys(range(2000), top)),
     "helper": lambda top: defined("def function(rows): return helper(rows)", helper=in_closure(top)),
     "code of a helper": lambda top: defined(f"def f(x): return np.minimum(x, {top})\nfunction = lambda x: f(x)"),
 }
@@ -180,6 +205,13 @@ def test_odd_values_raise_no_error():
     values = (nested, dead_proxy, np.timedelta64(1, "s"), cycle, recursive)
     for function in (unset, np.tanh, float, *map(in_closure, values)):
         assert held_values_hash(function)
+
+
+def test_a_long_table_is_not_hashed_item_by_item(monkeypatch):
+    texts = []
+    monkeypatch.setattr(held_values, "_real_text", lambda number: texts.append(number) or "")
+    held_values_hash(in_closure(({str(number): number for number in range(5000)}, list(range(5000)))))
+    assert not texts
 
 
 def test_the_hash_is_the_same_in_every_process():

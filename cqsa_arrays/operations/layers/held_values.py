@@ -13,10 +13,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
-from functools import partial
+from functools import cached_property, partial
 from hashlib import sha256
 from inspect import getattr_static
-from types import CodeType, FunctionType, MethodType, ModuleType
+from itertools import chain
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,6 +29,8 @@ from ...system.gpu_scope import to_host
 # A larger array may be the map of a file, so only that many of its elements are hashed.
 MAX_HASHED_BYTES = 2**29
 SAMPLED_ELEMENTS = 4096
+# A longer list or dict of numbers and text is hashed as one text, which is much faster.
+MAX_FOLLOWED_ITEMS = 1000
 
 # Stands for a value that the hash does not cover.
 _OTHER = "other"
@@ -190,6 +193,9 @@ def _contents(found: _Found) -> tuple[str, list[_Found]]:
     text, inner = _plain_contents(found)
     if text != _OTHER:
         return text, inner
+    if kind in (list, dict) and _is_long_table(value):
+        texts = value if kind is list else sorted(map(repr, value.items()))
+        return f"table {sha256(repr(texts).encode()).hexdigest()}", []
     if issubclass(kind, list):
         return f"list {len(value)}", [_Found(element, names) for element in value]
     if issubclass(kind, (set, frozenset)):
@@ -208,6 +214,12 @@ def _contents(found: _Found) -> tuple[str, list[_Found]]:
     return ("object", attributes) if attributes else (_OTHER, [])
 
 
+def _is_long_table(table: list[Any] | dict[Any, Any]) -> bool:
+    """Whether it is long, and has only numbers and text, as a vocabulary has."""
+    elements = chain(table, table.values()) if isinstance(table, dict) else table
+    return len(table) > MAX_FOLLOWED_ITEMS and set(map(type, elements)) <= {int, float, str}
+
+
 def _function_contents(function: Any) -> tuple[str, list[_Found]]:
     code = _python_function(function)
     inner = [(place, found) for place, name, found in _places(function) if name not in found.names.changed]
@@ -218,15 +230,26 @@ def _function_contents(function: Any) -> tuple[str, list[_Found]]:
 
 
 def _attributes(owner: object, names: _Names) -> list[_Found]:
-    """Return the attributes of ``owner`` that the code names. No property or proxy is run."""
-    attributes = []
-    for name in sorted(names.members - names.changed):
-        value = getattr_static(owner, name, None)
-        if type(value) is FunctionType and type(owner) is not ModuleType:
-            value = MethodType(value, owner)
-        if value is not None:
-            attributes.append(_Found(value, names))
-    return attributes
+    """Return the attributes of ``owner`` that the code names, and the method that a call of it runs."""
+    values = [_attribute(owner, name) for name in sorted(names.members - names.changed)]
+    called = getattr_static(type(owner), "__call__", None)
+    if type(called) is FunctionType and not _is_library(called.__code__.co_filename):
+        values.append(MethodType(called, owner))
+    return [_Found(value, names) for value in values if value is not None]
+
+
+def _attribute(owner: object, name: str) -> object:
+    """Return an attribute without running a proxy or a property. The method of a property stands for its value."""
+    declared = getattr_static(type(owner), name, None)
+    if type(declared) is cached_property:
+        return MethodType(declared.func, owner)
+    if type(declared) is property and declared.fget is not None:
+        return MethodType(declared.fget, owner)
+    if type(declared) is MemberDescriptorType and "__slots__" in vars(declared.__objclass__):
+        with suppress(AttributeError):  # the slot has no value yet
+            return declared.__get__(owner)
+    value = getattr_static(owner, name, None)
+    return MethodType(value, owner) if type(value) is FunctionType and type(owner) is not ModuleType else value
 
 
 def _is_library(path: str | None) -> bool:
