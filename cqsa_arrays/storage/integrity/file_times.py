@@ -50,13 +50,14 @@ def _times_below(path: str) -> Iterator[int]:
 def modified_files(before: Sequence[FileTime], now: Sequence[FileTime]) -> list[FileTime]:
     """Return the files of ``now`` that had another time ``before``, each with that time.
 
-    A file is known by its path, or by its inode if it was moved. A copy has neither, and is left out.
+    A file is known by its path, or by its position and inode if it was moved. A copy is left out, although it may have
+    the inode of another file that was deleted since.
     """
     by_path = {file.path: file for file in before}
-    by_inode = {file.inode: file for file in before if file.inode}
+    by_inode = {(position, file.inode): file for position, file in enumerate(before) if file.inode}
     modified = []
-    for file in now:
-        earlier = by_path.get(file.path) or by_inode.get(file.inode)
+    for position, file in enumerate(now):
+        earlier = by_path.get(file.path) or by_inode.get((position, file.inode))
         if earlier is not None and earlier.mtime_ns != file.mtime_ns:
             modified.append(file._replace(mtime_ns=earlier.mtime_ns))
     return modified

@@ -31,6 +31,7 @@ from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import InputWatch
+from cqsa_arrays.storage.integrity.file_times import FileTime, modified_files
 
 pytestmark = pytest.mark.usefixtures("here")
 TOKEN = unsampled_token()
@@ -88,6 +89,12 @@ def test_a_copy_passes_on_its_samples_but_the_moved_file_does_not():
     with pytest.raises(cqsa.StorageError, match=REFUSAL):
         cqsa.resume("out.h5", **dict.fromkeys("qkv", "moved.npy"))
     assert_is_attention_of(values(), cqsa.resume("out.h5", **dict.fromkeys("qkv", "copy.npy")))
+
+
+def test_a_copy_may_have_the_inode_of_another_part():
+    before = [FileTime("a/0.npy", 7, 100), FileTime("a/1.npy", 8, 200)]
+    assert not modified_files(before, [FileTime("b/0.npy", 9, 300), FileTime("b/1.npy", 7, 400)])
+    assert modified_files(before, [FileTime("b/0.npy", 7, 100), FileTime("b/1.npy", 8, 400)]) == [("b/1.npy", 8, 200)]
 
 
 @pytest.mark.parametrize(
