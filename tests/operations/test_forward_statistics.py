@@ -134,3 +134,14 @@ def test_the_results_in_output_files_merge_in_any_order(tmp_path):
     assert_close(states[0].merge(states[1]).merge(states[2]).output(), cqsa.attention(Q, K, V, causal=True))
     with pytest.raises(cqsa.ArgumentError, match=r"^b: .* cqsa.BlockStatistics\(out, lse, np.ones_like\(lse\)\)"):
         cqsa.merge(states[0], str(path))
+
+
+@pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float64", 1e-12)])
+def test_a_scale_may_be_rounded_in_another_way(dtype, tolerance):
+    arrays = ARRAYS.astype(dtype)
+    forward = cqsa.statistics(*arrays[:3], scale=0.3)
+    scale = float(np.nextafter(np.array(0.3, dtype), 1, dtype=dtype))
+    gradients = cqsa.attention_backward(*arrays, forward=forward, scale=scale)
+    assert_gradients(gradients, cqsa.attention_backward(*ARRAYS, scale=0.3), tolerance)
+    with pytest.raises(cqsa.ArgumentError, match="another scale"):
+        cqsa.attention_backward(*arrays, forward=forward, scale=0.3 + tolerance)

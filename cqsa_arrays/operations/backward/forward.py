@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
@@ -27,6 +28,7 @@ from ...durable.provenance.inputs import differences
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
+from ...scoring.scores.score import DotProduct, Score
 from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference, zarr_output
 from ...storage.inputs import Inputs
 from ...system.disks import absolute_path
@@ -70,7 +72,7 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
     needed = cached_check(_needed_forward, request)
     origin = recorded_origin(forward)
     if origin is not None:
-        _refuse_other_keywords(request, origin, needed.scoring)
+        _refuse_other_keywords(request, origin, needed)
     if forward.m.dtype != needed.arithmetic:
         if origin is not None and origin.m is not None and origin.scoring.key_elements == needed.scoring.key_elements:
             _warn_of_other_dtype(forward.m.dtype, needed.arithmetic)
@@ -85,9 +87,12 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
     return replace(request, reduction=KeyGradients(normalized=False)).with_arrays(arrays)
 
 
-def _refuse_other_keywords(request: Request, origin: Origin, scoring: Scoring) -> None:
+def _refuse_other_keywords(request: Request, origin: Origin, needed: _Forward) -> None:
     """Raise ArgumentError if the statistics of ``origin`` have another mask, score or bias than ``request``."""
+    scoring = needed.scoring
     recorded = origin.scoring
+    if _differs_by_rounding(recorded.attention.score, scoring.attention.score, needed.arithmetic):
+        recorded = recorded._replace(attention=replace(recorded.attention, score=scoring.attention.score))
     if recorded.key_elements != scoring.key_elements:  # for a piece of the keys, all that has positions is shifted
         before, now = (each.attention.score.to_dict() for each in (recorded, scoring))
         changed = [name for name in ("scale", "softcap", "score") if before.get(name) != now.get(name)]
@@ -107,6 +112,14 @@ def _refuse_other_keywords(request: Request, origin: Origin, scoring: Scoring) -
             " cqsa.BlockStatistics(forward.acc, forward.m, forward.l)."
         )
         raise ArgumentError("forward", f"statistics of {other}", "those of this call", remedy, sentence=sentence)
+
+
+def _differs_by_rounding(first: Score, second: Score, arithmetic: str) -> bool:
+    """Whether two scores differ at most in the last bits of their scale, as ``d**-0.5`` and ``1 / sqrt(d)`` do."""
+    if not (isinstance(first, DotProduct) and isinstance(second, DotProduct)):
+        return False
+    is_close = math.isclose(first.scale, second.scale, rel_tol=2 * float(np.finfo(arithmetic).eps))
+    return is_close and replace(first, scale=second.scale) == second
 
 
 def _with_file(request: Request, path: str, inputs: Inputs, attention: Attention) -> Request:
