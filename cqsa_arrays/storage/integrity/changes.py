@@ -16,7 +16,7 @@ from ...system.disks import absolute_path
 from ...system.errors import StorageError
 from ...system.platforms import host
 from ..inputs import Inputs
-from ..libraries.places import files_read_by
+from ..libraries.places import files_mapped_by, files_read_by
 from ..libraries.sliced import SlicedInput
 from ..parts.sources import PartsInput
 from ..source import Source
@@ -161,7 +161,8 @@ def files_behind(source: Source) -> tuple[str, ...]:
     elif "path" in source.identity:
         paths = [str(source.identity["path"])]
     else:
-        paths = [absolute_path(path) for path in files_read_by(getattr(source, "array", None))]
+        array = getattr(source, "array", None)
+        paths = [absolute_path(path) for path in (*files_read_by(array), *files_mapped_by(array))]
     return tuple(dict.fromkeys(paths))
 
 

@@ -218,6 +218,12 @@ def files_read_by(array: Any) -> list[str]:
     return list(filter(os.path.exists, dict.fromkeys(paths)))
 
 
+def files_mapped_by(array: Any) -> list[str]:
+    """Return the files of the np.memmap arrays that xarray, pandas or another library wraps in ``array``."""
+    owners = (memory_owner(backing) for backing in backing_arrays(array) if isinstance(backing, np.ndarray))
+    return [os.fspath(owner.filename) for owner in owners if isinstance(owner, np.memmap) and owner.filename]
+
+
 def _is_only_read(array: Any) -> bool:
     if is_dataset(array):
         return bool(array.file.mode == "r")

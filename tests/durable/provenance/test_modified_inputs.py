@@ -7,6 +7,7 @@ from functools import partial
 
 import h5py
 import numpy as np
+import pandas as pd
 import pytest
 import xarray as xr
 import zarr
@@ -101,6 +102,8 @@ def test_a_copy_may_have_the_inode_of_another_part():
     ("store", "opened"),
     [
         (in_npy, lambda: np.load("x.npy", "r")),
+        (in_npy, lambda: xr.DataArray(np.load("x.npy", "r"))),
+        (in_npy, lambda: pd.DataFrame(np.load("x.npy", "r"), copy=False)),
         (in_hdf5, lambda: h5py.File("x.h5")["x"]),
         (in_hdf5, lambda: xr.open_dataset("x.h5", engine="h5netcdf", phony_dims="sort")["x"]),
         (in_zarr, lambda: zarr.open_array("x.zarr", mode="r")),
