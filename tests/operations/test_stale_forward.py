@@ -3,13 +3,18 @@
 import os
 from functools import partial
 
+import dask.array as da
 import numpy as np
 import pytest
+import xarray as xr
+import zarr
 from support.cases.edited_inputs import (
     FILES,
+    in_hdf5,
     in_memory,
     in_memory_map,
     in_npy,
+    in_zarr,
     make_newer,
     unsampled_token,
     values,
@@ -116,6 +121,41 @@ def test_the_file_of_a_memory_map_counts_as_an_input_file(caplog):
     x.edit(TOKEN, 3)
     make_newer("x.npy")
     assert_is_computed_again(x.argument, caplog)
+
+
+@pytest.mark.parametrize(
+    ("store", "opened"),
+    [
+        (in_zarr, lambda: zarr.open_array("x.zarr", mode="r")),
+        (in_hdf5, lambda: xr.open_dataset("x.h5", engine="h5netcdf", phony_dims="sort")["x"]),
+    ],
+)
+def test_an_open_array_is_trusted_while_its_file_is_older(store, opened, caplog):
+    store(values())
+    x = opened()
+    forward(x, cqsa.Options())
+    make_newer("forward.h5")
+    np.testing.assert_allclose(backward(x), backward(values(), None), atol=1e-5)
+    assert not caplog.messages
+    os.utime("forward.h5", (1e9, 1e9))
+    assert_is_computed_again(x, caplog)
+
+
+@pytest.mark.parametrize(
+    ("store", "opened"),
+    [
+        (in_hdf5, lambda: xr.open_dataset("x.h5", engine="h5netcdf", phony_dims="sort")["x"]),
+        (in_zarr, lambda: da.from_zarr("x.zarr")),
+        (in_npy, lambda: np.asarray(np.load("x.npy", "r+"))),
+    ],
+)
+def test_an_edit_of_an_open_array_need_not_show_in_its_file(store, opened, caplog):
+    store(values())
+    x = opened()
+    forward(x, cqsa.Options())
+    x[TOKEN] = 3
+    make_newer("forward.h5")
+    assert_is_computed_again(x, caplog)
 
 
 @pytest.mark.parametrize("out", ["forward.h5", "forward.zarr"])

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import numpy as np
-
 from ...calls.request import Request
 from ...durable import InputWatch, KnownInput
+from ...durable.provenance.compared import times_show_writes
 from ...durable.provenance.finished import written_time_ns
 from ...storage import Layout
 from ...storage.inputs import Inputs
 from ...storage.integrity.content import sample_blocks
+from ...storage.integrity.file_times import file_times
+from ...storage.libraries.host import MappedInput
+from ...storage.libraries.places import files_read_by
+from ...storage.metadata.conventions import library_of
+from ...storage.source import Source
 from ...system.errors import as_storage_error
+from ...system.library_internals import is_lazy_in_xarray
+from ...system.platforms import host
 
 
 def rewritten_inputs(path: str, recorded: Mapping[str, KnownInput], current: Mapping[str, KnownInput]) -> list[str]:
@@ -41,7 +47,7 @@ def doubtful_inputs(
         is_full_check = now.full is not None
         if is_full_check and recorded[name].full is not None:  # the caller has compared them
             continue
-        if not (is_full_check or _is_newer(now, written_ns) or _has_no_times(now, request.argument(name))):
+        if not is_full_check and _is_older(now, inputs[name].innermost, written_ns):
             continue
         if recorded[name].full is not None:
             to_hash[name] = now
@@ -65,9 +71,16 @@ def _is_newer(known: KnownInput, written_ns: int) -> bool:
     return max(known.hints.mtime_ns, known.hints.ctime_ns) >= written_ns
 
 
-def _has_no_times(known: KnownInput, given: object) -> bool:
-    """Whether an edit of the input would leave no trace: it is in memory, or a map that can be written."""
-    return known.hints is None or (isinstance(given, np.memmap) and given.flags.writeable)
+def _is_older(known: KnownInput, source: Source, written_ns: int) -> bool:
+    """Whether the times of its files rule out an edit. One in memory, a map or a Dask graph leaves no trace."""
+    if known.hints is not None:
+        is_writable_map = isinstance(source, MappedInput) and not times_show_writes(source)
+        return not is_writable_map and not _is_newer(known, written_ns)
+    array = getattr(source, "array", None)
+    if not (library_of(array) == "zarr" or is_lazy_in_xarray(array)):
+        return False
+    files = file_times(files_read_by(array))
+    return bool(files) and all(max(file.mtime_ns, host.change_time_ns(file.path)) < written_ns for file in files)
 
 
 def _is_sampled_whole(known: KnownInput) -> bool:
