@@ -11,6 +11,7 @@ import numpy as np
 
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import check_open
+from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.metadata.pairing import axes_of, check_axes
 from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_base_fields
@@ -66,6 +67,7 @@ def has_several_arrays(result: Any, argument: str) -> bool:
     return isinstance(result, tuple) or len(kinds) > 1
 
 
+@watching_recomputation()  # so that each Dask array is examined once, and not for each block
 def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport:
     """Compare two arrays, or two results of several arrays, by position. Raises ArgumentError."""
     if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):

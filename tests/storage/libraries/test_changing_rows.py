@@ -198,3 +198,12 @@ def test_draws_in_the_partitions_of_a_table_are_refused_unless_they_repeat(table
 
 def test_a_shuffle_by_tasks_keeps_its_order(tables):
     assert_columns_are_paired(merged(tables, shuffle_method="tasks"))
+
+
+def test_a_comparison_tries_seeded_draws_only_once(monkeypatch):
+    tried = []
+    monkeypatch.setattr("cqsa_arrays.verification.arrays._BLOCK_ELEMENTS", 40)
+    monkeypatch.setattr(changing_rows, "_repeats", lambda array: tried.append(array) or True)
+    array = lazy().map_blocks(lambda block: block + 0 * np.random.default_rng(0).random(), dtype=X.dtype)
+    assert cqsa.compare(array, X).passed
+    assert len(tried) == 1
