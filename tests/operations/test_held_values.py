@@ -261,6 +261,19 @@ def test_a_job_of_an_earlier_release_is_held_to_its_plain_values():
     one_lane(function)
 
 
+def test_a_job_of_an_earlier_release_keeps_the_types_of_its_arguments(monkeypatch):
+    def function(rows, _):
+        return rows / 3
+
+    arguments = (function, "x.npy", X.astype("f8"))
+    keywords = {"dtype": "float64", "out": "o.h5", "options": options()}
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("cqsa_arrays.operations.layers.function.asks_for_float64", lambda request: False)
+        work_on(cqsa.map_rows.request(*arguments, **keywords), Share(1))
+    change_record(package="0.10.9", held_values_hash=plain_values_hash(function))
+    np.testing.assert_array_equal(cqsa.map_rows(*arguments, **keywords), X / 3)
+
+
 def test_jobs_and_outputs_without_a_hash_are_not_refused():
     one_lane(in_closure(2.5))
     change_record(held_values_hash=None)

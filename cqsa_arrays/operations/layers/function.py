@@ -245,7 +245,8 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         merged_request, _ = merged_batches(request)
         opened, inputs, _ = open_inputs(checked_request(merged_request), stack)
         gpus = resolve_devices(request.device, gpu_of_arrays(inputs, out), planned=True)
-        samples, other_samples = _trial_blocks(inputs, rows, in_float64=asks_for_float64(opened))
+        in_float64 = asks_for_float64(opened) and not _continues_earlier_release(opened)
+        samples, other_samples = _trial_blocks(inputs, rows, in_float64=in_float64)
         hash_after_trial = _held_values_hasher(function, opened)
         result = _trial_result(reduction, samples, other_samples, gpus[0].index if gpus else None)
     request = replace(request, held_values_hash=hash_after_trial())
@@ -271,12 +272,16 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
     return replace(request, reduction=reduction)
 
 
+def _continues_earlier_release(request: Request) -> bool:
+    record = unfinished_job(request)
+    return record is not None and Quirks.of_version(record.package).is_before_0_11
+
+
 def _held_values_hasher(function: Callable[..., Any], request: Request) -> Callable[[], str]:
     """Note what ``function`` holds before its trial, and return what gives the hash for a durable job afterwards."""
     if not request.options.durable:
         return lambda: ""
-    record = unfinished_job(request)
-    if record is not None and Quirks.of_version(record.package).is_before_0_11:
+    if _continues_earlier_release(request):
         plain_hash = plain_values_hash(function)
         return lambda: plain_hash
     return partial(held_values_hash, function, held_values(function))
