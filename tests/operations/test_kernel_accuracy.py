@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 
+import ml_dtypes
 import numpy as np
 import pytest
 
@@ -56,6 +57,16 @@ def test_a_wide_vector_is_as_accurate_as_without_skipping(case, y, score, dtype,
         v = WIDE[case](points[:, 0].astype("f8"), span).astype(dtype)
         flushed = (2.0**-900 if dtype == "f8" else 2.0**-80) * abs(v).max(axis=0)
         assert (abs(skipping @ v - whole @ v) <= tolerance * (whole @ abs(v)) + flushed).all()
+
+
+@pytest.mark.parametrize("dtype", ["bool", "uint8", "uint64", "int8", "float16", ml_dtypes.bfloat16])
+def test_a_vector_of_any_type_gives_the_product_of_its_values(dtype, products):
+    matrix = cqsa.kernel_matrix(X, score=SCORES["built in"], device="cpu")
+    step = WIDE["zeros"](X[:, 0], 0)
+    np.testing.assert_array_equal(matrix @ step.astype(dtype), matrix @ step)
+    products.clear()
+    matrix @ np.ones(N, dtype)
+    assert products == [N]
 
 
 def test_an_ordinary_vector_takes_one_product(products):

@@ -134,7 +134,7 @@ class Products:
             with scope_of(product):
                 if is_capturing() or accuracy.doubtful_rows(v, product) is None:  # a capture has no values to check
                     return product
-        v = to_host(v)
+        v = to_host(v).astype(variant.dtype, copy=False)
         host_product = to_host(product)
         rows = accuracy.doubtful_rows(v, host_product)
         if rows is not None and rows.mean() > MAX_UNCHECKED_SHARE:
