@@ -9,7 +9,7 @@ from store_held_values import X, function_with, map_rows
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.records.job_record import HELD_VALUES_HASH
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
-from cqsa_arrays.operations.layers.held_values import held_values_hash
+from cqsa_arrays.operations.layers.held_values import plain_values_hash
 from cqsa_arrays.storage import describe
 
 
@@ -21,7 +21,7 @@ def stopped_job(unpack):
 
 def test_the_same_values_have_the_released_hash():
     """Unlike a repeated call, this runs with every version of Python and every processor."""
-    assert describe("out.h5.part").attributes[HELD_VALUES_HASH] == held_values_hash(function_with("first"))
+    assert describe("out.h5.part").attributes[HELD_VALUES_HASH] == plain_values_hash(function_with("first"))
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the job knows its function by the bytecode of Python 3.11")
