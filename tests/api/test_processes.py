@@ -33,6 +33,7 @@ from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.storage import DiskArray, InputSpec, Layout, OpenedFile, dataset, describe
 from cqsa_arrays.storage.coordinates.variable import ExternalLabelsError, UnfitCoordinateError
 from cqsa_arrays.storage.metadata.encoding import MissingIntegersError
+from cqsa_arrays.storage.metadata.stored_labels import UnreadableLabelsError
 from cqsa_arrays.system import errors
 from cqsa_arrays.verification.attention_partial import PartialReport, PlaceReport
 from cqsa_arrays.verification.attention_recomputation import PathComparison
@@ -71,6 +72,7 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
         PlotError("no plot"),
         MissingIntegersError("ids", "missing integers", "a value for each", "Fill them in."),
         UnfitCoordinateError("a part does not have it"),
+        UnreadableLabelsError("the coordinate cannot be read"),
         ExternalLabelsError("its labels are in other files"),
     ]
 

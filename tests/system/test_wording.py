@@ -121,7 +121,9 @@ PYTHON_ALONE = (
 COMMAND_ALONE = (
     # No function converts files.
     "cqsa convert --dtype same",
-    ". Choose one with --series N, counted from 0, or stack series of equal shape with --series all",
+    "Choose one with --series N, counted from 0, or stack series of equal shape with --series all.",
+    "Stack all its files with a quoted pattern, or pass --series 0 to copy only this one.",
+    "To leave them out, pass --series ",
     "Please report this with the output of cqsa doctor --check --json.",
     "Please report this with the output of cqsa doctor --check.",
 )
