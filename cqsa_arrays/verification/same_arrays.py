@@ -32,7 +32,7 @@ def refuse_same_array(pairs: Iterable[tuple[Any, Any]]) -> None:
 
 def _are_same(first: Any, second: Any) -> bool:
     if _variable_of(first) is _variable_of(second):
-        return True
+        return not isinstance(first, (tuple, int, float))  # Python shares equal constants
     if isinstance(first, DiskArray) and isinstance(second, DiskArray):
         return _are_stored_as_one(first.stored, second.stored)
     if is_dataset(first) and is_dataset(second):
