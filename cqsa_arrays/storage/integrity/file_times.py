@@ -89,9 +89,9 @@ def sync_files(paths: Iterable[str]) -> None:
     for path in paths:
         if os.path.isdir(folder_or_file(path)):
             continue
-        with suppress(OSError):  # read-only disks, and Windows, sync no file that is open for reading
+        with suppress(OSError):  # a read-only disk may sync no file
             descriptor = host.open_file(path, os.O_RDONLY)
             try:
-                os.fsync(descriptor)
+                host.sync_file(descriptor)
             finally:
                 os.close(descriptor)
