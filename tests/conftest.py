@@ -31,8 +31,6 @@ if hasattr(providers := sys.modules.get("hypothesis.internal.conjecture.provider
 
 # The threads of BLAS spin between the small products of the references, and take the core of another test.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-# It would limit the threads of every call that does not name their number.
-os.environ.pop("OMP_NUM_THREADS", None)
 # A folder without plugins. Else netCDF4 names its own when it is imported, and HDF5 keeps filters that tests must miss.
 os.environ["HDF5_PLUGIN_PATH"] = os.path.dirname(__file__)
 
@@ -172,3 +170,9 @@ def small_process():
     gc.collect()
     if IS_LINUX and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
         libc.malloc_trim(0)
+
+
+@pytest.fixture(autouse=True)
+def _without_thread_limit():
+    """The variable limits every call that does not name its threads. Dask sets it when it starts a process."""
+    os.environ.pop("OMP_NUM_THREADS", None)

@@ -70,7 +70,8 @@ def test_a_safetensors_header_of_any_length_has_room(install):
     plan, array = cqsa.plan(*INPUTS).to_dict(), Output("out", (1, 1, 2, 2), np.dtype("f4"), Layout("nd"))
     for length in range(0, 4096, 32):  # the note is longer than this step
         path = f"{length}.safetensors"
-        create_contiguous(path, ".safetensors", [array], {"plan": plan, "inputs": "x" * length}, {}, sync=False)
+        attributes = {"job": "a", "plan": plan, "inputs": "x" * length}
+        create_contiguous(path, ".safetensors", [array], attributes, {}, sync=False)
         [(_, header)] = attribute_patch(path, {"versions": ["0.1.0", "0.2.0", "0.3.0"]})
         assert b"0.3.0" in header
         assert safetensors.numpy.load(header + Path(path).read_bytes()[len(header) :])["out"].shape == (2, 2)

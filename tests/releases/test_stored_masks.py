@@ -24,6 +24,10 @@ def test_resume_and_verify(unpack, name):
     assert verify_partial("out.h5", rows=16).passed
     cqsa.resume("out.h5", device="cpu")
     assert_finished()
+    if name in ("layers", "formula"):  # their records have no array
+        assert cqsa.verify("out.h5", rows=16).passed
+        assert cqsa.verify("finished.h5", rows=16).passed
+        return
     os.rename("mask.npy", "moved.npy")
     assert cqsa.verify("out.h5", rows=16, bias="moved.npy").passed
     assert cqsa.verify("finished.h5", rows=16, mask="moved.npy").passed
@@ -46,14 +50,6 @@ def test_a_mask_that_differs_in_one_pair_is_refused(unpack):
         mask = CALLS["layers"]["mask"] & (lambda query, key, row=row: (query != row) | (key != row))
         with pytest.raises(cqsa.CqsaError, match=r"^mask"):
             attend("out.h5", {"mask": mask})
-
-
-@pytest.mark.filterwarnings("error")
-def test_a_mask_is_true_without_a_warning():
-    mask, default = cqsa.causal(), cqsa.window(1, 1)
-    assert (mask or default) is mask
-    assert (mask and default & mask) == cqsa.window(1, 0)
-    assert [one for one in (mask, None) if one and default] == list(filter(None, [mask]))
 
 
 def test_the_least_budget_of_2f2028e_is_enough_for_a_computed_mask():

@@ -185,5 +185,5 @@ def test_shapes_of_one_axis_and_of_length_one(files) -> None:
     with h5py.File("in.h5") as file:
         assert np.array_equal(cqsa.attention(*files, bias=file["keys"]), expected)
         assert np.array_equal(cqsa.attention(*files, bias=file["pairs"]), cqsa.attention(q, k, v, bias=pairs))
-    padding = np.arange(400)[:, None] < 300  # rows of queries
-    assert np.array_equal(cqsa.attention(q, k, v, mask=padding), cqsa.attention(q, k, v, mask=padding.repeat(400, 1)))
+    padding = np.arange(400)[None, :, None] < 300  # rows of queries
+    assert np.array_equal(cqsa.attention(q, k, v, mask=padding), cqsa.attention(q, k, v, mask=padding.repeat(400, 2)))

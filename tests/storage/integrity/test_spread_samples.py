@@ -84,7 +84,7 @@ def test_a_write_that_leaves_the_times_is_noticed(name, durable, run_with, monke
 
 
 @by_kind_of_input
-def test_a_job_warns_if_only_samples_speak_against_a_write(name, run_with, caplog, monkeypatch):
+def test_a_job_is_refused_if_only_samples_speak_against_a_write(name, run_with, monkeypatch):
     make_hashing_costly(monkeypatch)
-    run_with(name, True, lambda: os.utime("part-0.npy", (1, 1)))
-    assert caplog.text.count("part-0.npy: its modification time changed") == 1
+    with pytest.raises(cqsa.StorageError, match=r"modification time of .*part-0\.npy has changed during the job"):
+        run_with(name, True, lambda: os.utime("part-0.npy", (1, 1)))

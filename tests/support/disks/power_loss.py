@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from cqsa_arrays.storage.writing.leftovers import MARK
 from support.cases.durable_cases import is_heartbeat
 
 PAGE = 4096
@@ -126,7 +127,7 @@ class Recorder:
     def _know(self, event: tuple) -> None:
         if event[0] == "made":
             self._numbers[event[2]] = event[1]
-        elif event[0] == "write":
+        elif event[0] == "write" and event[2] != MARK:  # HDF5 writes its structure over the mark
             self._written.add(event[1])
 
     def _say(self, *event) -> None:

@@ -140,10 +140,10 @@ class Array(np.ndarray):
         found = getattr(ufunc, method)(*plain, **named)
         return out[0] if out else found.view(Array) if isinstance(found, np.ndarray) else found
 
-    def get(self, out: np.ndarray | None = None) -> np.ndarray:
+    def get(self, order: str = "K", out: np.ndarray | None = None) -> np.ndarray:
         get_current_stream().synchronize()
         if out is None:
-            return np.array(self)
+            return np.array(self, order=order)
         assert self.flags.c_contiguous
         assert out.flags.c_contiguous
         assert out.shape == self.shape
