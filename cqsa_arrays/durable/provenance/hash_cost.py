@@ -54,7 +54,8 @@ def cheap_to_hash(
 
 def cheap_in_memory(known: Mapping[str, KnownInput], sources: Mapping[str, Source], plan: Plan) -> list[str]:
     """Return the names of the ``known`` inputs in memory that a call which is not durable hashes: all or none."""
-    names = [name for name in known if known[name].hints is None and _is_stored(sources[name].innermost)]
+    without_file = [name for name in known if known[name].hints is None]
+    names = [name for name in without_file if not isinstance(sources[name].innermost, SlicedInput)]
     limit_s = max(CHEAP_FOR_A_CALL_S, CHEAP_SHARE * _computing_s(plan))
     return names if _total_hashing_s(names, known, sources) <= limit_s else []
 
