@@ -15,6 +15,7 @@ from test_gpu_grids import grids  # noqa: F401
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.kernel_matrix import cuda_multiplier, multiplier
+from cqsa_arrays.operations.kernel_matrix.accuracy import Accuracy
 from cqsa_arrays.system import devices
 
 cupy = pytest.importorskip("cupy")
@@ -41,12 +42,13 @@ def assert_product(product, entries, v, dtype):
 
 @pytest.fixture
 def executed(monkeypatch):
-    """The jobs that the executor has run."""
+    """The jobs that the executor has run, except those that compute a few rows again."""
     jobs = []
     execute = multiplier.execute
 
     def noting(job, sink):
-        jobs.append(job)
+        if job.request.reduction.relevance == multiplier.NORMALIZER:
+            jobs.append(job)
         return execute(job, sink)
 
     monkeypatch.setattr(multiplier, "execute", noting)
@@ -280,6 +282,28 @@ def test_few_rows_with_more_keys_than_a_launch_may_have(grids, host_copies, exec
 
 
 @on_the_mock
+@pytest.mark.mock_ci
+def test_the_check_of_skipped_entries_copies_one_flag_and_the_points_stay(verdicts, host_copies, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("cqsa_arrays.operations.kernel_matrix.products.MAX_UNCHECKED_SHARE", 0.25)
+    x = X.astype("f4")
+    matrix = cqsa.kernel_matrix(cupy.asarray(x), score=cqsa.gaussian(NARROW))
+    ordinary = np.random.default_rng(6).standard_normal(len(x)).astype("f4")
+    ordinary[0] = 0
+    on_gpu = cupy.asarray(ordinary)
+    for _ in range(3):
+        host_copies.clear()
+        matrix @ on_gpu
+    assert host_copies == [1]
+
+    schedules = schedules_of(matrix)
+    is_near = abs(x[:, 0] - x[0, 0]) < 0.02
+    wide = np.where(is_near, 1e-9, 1e9).astype("f4")
+    product = matrix @ cupy.asarray(wide)
+    np.testing.assert_allclose(product.get(), dense(x, x, NARROW) @ wide, rtol=1e-3)
+    assert schedules_of(matrix) == schedules
+
+
+@on_the_mock
 @pytest.mark.whole_gpu
 @pytest.mark.mock_ci(cases="narrow|wide|least budget")
 @pytest.mark.parametrize(
@@ -294,7 +318,8 @@ def test_few_rows_with_more_keys_than_a_launch_may_have(grids, host_copies, exec
     ],
 )
 @pytest.mark.usefixtures("large_device")
-def test_the_counts_of_a_solver(grids, host_copies, points, dim, bandwidth, budget, max_launches, waits):  # noqa: F811
+def test_the_counts_of_a_solver(grids, host_copies, monkeypatch, points, dim, bandwidth, budget, max_launches, waits):  # noqa: F811
+    monkeypatch.setattr(Accuracy, "may_lack_terms", lambda *_: False)  # no kernel runs, so there are no values
     rng = np.random.default_rng(4)
     x = cupy.asarray(rng.random((points, dim), "f4"))
     v = cupy.empty(points, "f4")

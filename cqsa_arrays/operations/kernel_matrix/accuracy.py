@@ -40,18 +40,29 @@ class Accuracy:
             own_score, _ = evaluate(score.node, {SQUARE: 0.0, "head": score.first_head}, {})
             self._diagonal = np.exp(own_score, dtype=np.float64).item()
 
+    def may_lack_terms(self, v: Any, product: Any) -> bool:
+        """Whether a ``product`` on a GPU may have ``doubtful_rows``. The host waits for this one flag only."""
+        largest = np.maximum(v.max(axis=0), -v.min(axis=0))
+        small = largest * SMALL_SHARE
+        has_doubts = _are_below(v, small).any() & self._are_small(v, product, small * self._ceiling).any()
+        return bool(has_doubts | ~np.isfinite(largest).all())
+
     @np.errstate(all="ignore")
-    def doubtful_rows(self, v: Any, product: Any) -> Any | None:
-        """Flag the rows of a ``product`` (N, C) that may lack terms; None if none do. Both may be on a GPU."""
+    def doubtful_rows(self, v: np.ndarray, product: np.ndarray) -> np.ndarray | None:
+        """Flag the rows of a ``product`` (N, C) that may lack terms; None if none do."""
         small = _largest_magnitudes(v) * SMALL_SHARE
         if not _are_below(v, small).any():  # the largest entry of each row has a large enough element
             return None
-        has_row_ceilings = self._row_ceilings is not None and isinstance(product, np.ndarray)
-        limits = small * (self._row_ceilings if has_row_ceilings else self._ceiling)
-        is_doubtful = _are_below(product, limits)
+        limits = small * (self._ceiling if self._row_ceilings is None else self._row_ceilings)
+        is_doubtful = self._are_small(v, product, limits)
+        return np.asarray(is_doubtful.any(axis=1)) if is_doubtful.any() else None
+
+    def _are_small(self, v: Any, product: Any, limits: Any) -> Any:
+        """Flag the elements of a ``product`` whose terms may all be below their ``limits``."""
+        is_small = _are_below(product, limits)
         if self._diagonal > 0:  # terms may cancel, as they do in solvers, but the diagonal shows how large one is
-            is_doubtful &= _are_below(v, limits / self._diagonal)
-        return is_doubtful.any(axis=1) if is_doubtful.any() else None
+            is_small &= _are_below(v, limits / self._diagonal)
+        return is_small
 
     @np.errstate(all="ignore")
     def confirmed_rows(
@@ -66,7 +77,7 @@ class Accuracy:
         return self.doubtful_rows(v, multiply(np.abs(v)))
 
 
-def _largest_magnitudes(v: Any) -> Any:
+def _largest_magnitudes(v: np.ndarray) -> Any:
     """Return the largest finite magnitude in each column."""
     largest = np.maximum(v.max(axis=0), -v.min(axis=0))
     if np.isfinite(largest).all():

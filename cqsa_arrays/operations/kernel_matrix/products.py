@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 import threading
 from contextlib import suppress
 from dataclasses import replace
@@ -132,17 +133,23 @@ class Products:
         accuracy = self._accuracies[variant]
         if is_cupy(product):
             with scope_of(product):
-                if is_capturing() or accuracy.doubtful_rows(v, product) is None:  # a capture has no values to check
+                if is_capturing() or not accuracy.may_lack_terms(v, product):  # a capture has no values to check
                     return product
         v = to_host(v).astype(variant.dtype, copy=False)
         host_product = to_host(product)
         rows = accuracy.doubtful_rows(v, host_product)
         if rows is not None and rows.mean() > MAX_UNCHECKED_SHARE:
-            rows = accuracy.confirmed_rows(v, host_product, partial(self._product, multiplier))
+            rows = accuracy.confirmed_rows(v, host_product, partial(self._product_beside, multiplier, product))
         if rows is None:
             return product
         host_product[rows] = self._product_of_rows(variant, rows, v)
         return host_product
+
+    def _product_beside(self, multiplier: Multiplier, earlier: Any, v: np.ndarray) -> np.ndarray:
+        """Return a product that is computed where an ``earlier`` one was, so that a GPU keeps the points."""
+        with scope_of(earlier):
+            placed = sys.modules["cupy"].asarray(v) if is_cupy(earlier) else v
+        return to_host(self._product(multiplier, placed))
 
     def _product_of_rows(self, variant: _Variant, rows: np.ndarray, v: np.ndarray) -> np.ndarray:
         """Return the flagged ``rows`` of the product, without skipping any entry that matters for this ``v``."""
@@ -157,7 +164,10 @@ class Products:
             v = v[keys]
         request = checked.request.with_state(earlier_bytes=held_bytes + 2 * room_bytes)
         checked = replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q)
-        self._leave_gpus()
+        if checked.gpus and rows.mean() <= MAX_UNCHECKED_SHARE:  # so the GPU keeps the points for the next product
+            checked = replace(checked, request=replace(request, memory=None), gpus=(), device="cpu")
+        else:
+            self._leave_gpus()
         return Multiplier(checked, relevance_for(v), products=1).multiply(v)
 
     def _leave_gpus(self) -> None:
