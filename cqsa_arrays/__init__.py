@@ -14,14 +14,14 @@ import re as _re
 from pathlib import Path as _Path
 from typing import Any
 
-from .compat import moved as _moved
+from .system import earlier_paths as _earlier_paths
 from .system.lazy_loading import preload as _preload
 
 _STUB = _Path(__file__).with_name("__init__.pyi").read_text(encoding="utf-8")
 _MODULE_OF = {name: module for module, name in _re.findall(r"^from \.(\S+) import (\w+)", _STUB, _re.MULTILINE)}
 __all__ = sorted(_MODULE_OF)
 
-_moved.install()
+_earlier_paths.install()
 
 
 def __getattr__(name: str) -> Any:

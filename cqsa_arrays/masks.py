@@ -28,7 +28,6 @@ from .storage.metadata.parameter_labels import keeps_all_labels
 from .storage.opening.advice import COLUMN_OF_IDS, segment_advice
 from .storage.opening.integer_blocks import blocks_of, opened_integers
 from .storage.opening.meanings import refuse_missing_entries
-from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
@@ -478,10 +477,3 @@ def _batch_size(**sizes: int) -> int:
         remedy = "Pass a single number, or one for each batch entry."
         raise ArgumentError(", ".join(sizes), f"{found} batch entries", "as many of each", remedy, sentence=sentence)
     return max(sizes.values())
-
-
-def __getattr__(name: str) -> Any:
-    if name != "Full":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    warn_deprecated("cqsa_arrays.masks.Full", "None for a mask that hides nothing")
-    return masks.Full

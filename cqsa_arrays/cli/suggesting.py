@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 from typing import Any, NoReturn
 
-from ..compat.flags import released_meaning
 from ..system.errors import one_line
 from .groups import Option, OptionGroup
 
@@ -49,12 +48,6 @@ class Parser(argparse.ArgumentParser):
             typed = word.partition("=")[0]
             if typed.startswith("--") and not any(name.startswith(typed) for name in known):
                 self.error(f"unknown option {typed}{_suggestion(typed, known)}")
-
-    def _get_option_tuples(self, option_string: str) -> Any:
-        """Return the options that an abbreviation may mean: tuples of argparse, with the option's name second."""
-        matches = super()._get_option_tuples(option_string)
-        meant = released_meaning(self.prog, option_string, [match[1] for match in matches])
-        return [match for match in matches if match[1] in meant]
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is not None and value not in action.choices:

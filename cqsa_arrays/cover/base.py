@@ -12,7 +12,6 @@ from typing import Protocol, Self
 
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
-from ..system.deprecation import deprecated_property
 from ..system.errors import ArgumentError
 
 
@@ -100,9 +99,6 @@ class CoverBase:
     queries: Cut
     keys: Cut
     mask: Mask
-
-    longest_query_range = deprecated_property("Cover", "longest_query_range", "queries.longest")
-    longest_key_range = deprecated_property("Cover", "longest_key_range", "keys.longest")
 
     def __post_init__(self) -> None:
         for argument, cut in (("queries", self.queries), ("keys", self.keys)):

@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 
 from ..scoring.ranges import Cut, Range
 from ..system.caches import lazy_attribute
-from ..system.deprecation import deprecated_property
 from ..system.errors import ArgumentError
 from .base import CoverBase, Step
 from .difference import difference_set
@@ -97,7 +96,6 @@ class CqsCover(CoverBase):
     """
 
     name = "cqs"
-    quorum_size = deprecated_property("CqsCover", "quorum_size", "marks.size")
 
     def __post_init__(self) -> None:
         super().__post_init__()

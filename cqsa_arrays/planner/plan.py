@@ -11,7 +11,6 @@ from ..cover import Cover, RectangularCover, set_size
 from ..kernels.cuda.mask_tiling import can_tile
 from ..scoring.masking.condition import windows_in
 from ..scoring.ranges import Cut
-from ..system.deprecation import deprecated_property
 from ..system.errors import one_line
 from ..system.gpu_models import MODELS
 from ..system.json_text import json_parts, plain
@@ -147,8 +146,6 @@ class Plan:
     def lanes_share_rows(self) -> bool:
         """Whether several lanes compute parts of the same rows, whose states are merged at the end."""
         return self.lanes > 1 and self.cover_name == "cqs" and self.chosen.query_parts > 1
-
-    lanes_meet = deprecated_property("Plan", "lanes_meet", "lanes_share_rows")
 
     @property
     def merge_parts(self) -> int:
@@ -506,13 +503,12 @@ class Plan:
 
 
 def _candidate_dict(candidate: Candidate) -> dict[str, object]:
-    """Return the fields of ``candidate``, with the keys that scripts for earlier releases may read."""
+    """Return the fields of ``candidate`` for JSON."""
     sizes = candidate.residency
-    released = {"heads": sizes.query_heads, "state_row_bytes": sizes.state_row_bytes}
     state = None
     if sizes.state is not None:
         state = {"value_dim": sizes.state.fields[0].width, "dtype": sizes.state.dtype}
-    return {**asdict(candidate), "residency": asdict(sizes) | released | {"state": state}}
+    return {**asdict(candidate), "residency": asdict(sizes) | {"state": state}}
 
 
 def _term_line(term: MemoryTerm) -> str:

@@ -23,7 +23,6 @@ from ..skipping.order import Order
 from ..skipping.verdict import Verdict
 from ..storage.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache
-from ..system.deprecation import deprecated_property
 from ..system.json_text import compact, plain
 from .groups import COLUMNS, ROWS, WHOLE
 from .operands import Operand, Result
@@ -212,10 +211,6 @@ class Problem:
     @property
     def batch(self) -> int:
         return self.rows.shape[0]
-
-    heads = deprecated_property("Problem", "heads", "query_heads")
-    mask = deprecated_property("Problem", "mask", "attention.mask")
-    scale = deprecated_property("Problem", "scale", "attention.score.scale")
 
     @lazy_attribute
     def query_heads(self) -> int:

@@ -107,10 +107,6 @@ class Layout:
                 raise ArgumentError("layout", found, expected, "Use 'bhnd' or 'bnhd'.", sentence=sentence)
         return self.order(logical_shape)
 
-    def lse_shape(self, logical_shape: Shape4) -> tuple[int, ...]:
-        """Shape of the log-sum-exp for an output with the given ``logical_shape``. Part of the released interface."""
-        return tuple(logical_shape[LOGICAL_AXES.index(axis)] for axis in self.lse_name)
-
     def order(self, values: tuple[T, T, T, T]) -> tuple[T, ...]:
         """Reorder ``values``, one per logical axis, to this layout. Drops those of axes that it leaves out.
 

@@ -6,7 +6,6 @@ import copy
 import inspect
 import os
 import pickle
-import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
@@ -23,7 +22,6 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.compat.cover_check import CoverError
 from cqsa_arrays.demo.report import DemoReport, MemoryReport, SignalReport
 from cqsa_arrays.durable.status import JobStatus, LaneStatus
 from cqsa_arrays.engine import RunReport
@@ -67,8 +65,6 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
         errors.JobStopped("terminated"),
         errors.MissingArrayError("k", "no such dataset", "one of q, v", "Name one that is there."),
         errors.StorageError("x.h5:/q: No space left on device"),
-        CoverError("held twice", (3, 4)),
-        CoverError("tasks are missing"),
         PlotError("no plot"),
         MissingIntegersError("ids", "missing integers", "a value for each", "Fill them in."),
         UnfitCoordinateError("a part does not have it"),
@@ -164,8 +160,7 @@ def all_error_classes() -> set[type]:
         if ".platforms." in module.name:  # each wants its own system, and none defines an error
             continue
         if "cuda" not in module.name and not module.name.endswith(("__main__", "layers.self_test")):  # those want CuPy
-            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-                import_module(module.name)
+            import_module(module.name)
     found, waiting = set(), [errors.CqsaError]
     while waiting:
         found.add(one := waiting.pop())

@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from support.cover_check import CoverError, _check_task, _owner_marks, check_cover, check_residues
 from support.effort import examples
 
-from cqsa_arrays.compat.cover_check import CoverError, _check_task, _owner_marks, check_cover, check_residues
 from cqsa_arrays.cover import CqsCover, RectangularCover, Step
 from cqsa_arrays.scoring.masking.base import IntervalMask, Mask, joined
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 
-check_module = importlib.import_module("cqsa_arrays.compat.cover_check")
+check_module = importlib.import_module("support.cover_check")
 
 
 @dataclass

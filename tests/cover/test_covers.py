@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cover_check import check_cover
 from support.effort import examples
 
-from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover, Step, set_size
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Cut, Range

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.planner_cases import BRIEF, budget, problem, problems
+from support.cover_check import check_cover
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.planner import Budget, Machine, Plan, Rates, adopt_plan, choose
 from cqsa_arrays.planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES, output_slot
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.planner_cases import BRIEF, problem
+from support.cover_check import check_cover
 
-from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.planner import Machine, Plan, Rates
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.scoring.masking.intervals import Causal, Full

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.planner_cases import BRIEF, MACHINE, THOROUGH, budget, calls_to_plan, plan_for, problem
+from support.cover_check import check_cover
 
-from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover, set_size
 from cqsa_arrays.planner import Machine, Plan, Rates, choose
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
@@ -144,8 +144,6 @@ def test_json_keeps_every_number(one, cover) -> None:
         assert found[name]["estimated_s"] == candidate.estimated_s
         assert found[name]["traffic"] == asdict(candidate.traffic)
         assert found[name]["residency"] == asdict(candidate.residency) | {
-            "heads": candidate.residency.query_heads,
-            "state_row_bytes": candidate.residency.state_row_bytes,
             "state": {"value_dim": one.value_dim, "dtype": one.compute_dtype},
         }
 

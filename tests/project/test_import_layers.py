@@ -26,7 +26,7 @@ LAYERS = (
     ("operations",),
     ("api", "biases", "distances", "distributed", "division", "files", "formulas", "grids", "masks", "errors"),
     ("verification",),
-    ("testing", "compat"),
+    ("testing",),
     ("demo",),
     ("cli",),
     ("__main__",),

@@ -3,8 +3,8 @@
     PYTHONPATH=CHECKOUT:tests python tests/releases/store_release.py COMMIT [--no-jobs]
 
 ``stored/COMMIT.json`` gets the names and arguments that its reference lists, and the flags of its commands. A class
-that users do not construct has null for its arguments. ``stored/COMMIT.names`` gets the paths that pickles of these
-functions and classes contain. Nothing else is pinned; the fixtures of releases up to 0.4.0 also contain internal names.
+that users do not construct has null for its arguments. Delete the file of the release before.
+``stored/COMMIT.names`` gets the paths that pickles of these functions and classes contain.
 ``stored/COMMIT.tar.xz`` gets its examples, and a folder for each of ``JOBS``: the inputs, the output ``finished.h5`` of
 a whole run, and the stopped job of ``out.h5``. Pass ``--no-jobs`` if these are as in the release before.
 """
@@ -32,7 +32,7 @@ from support.api_reference import entries
 import cqsa_arrays as cqsa
 
 STORED = Path(__file__).parent / "stored"
-RELEASES = sorted(path.stem for path in STORED.glob("*.json"))
+RELEASES = sorted(path.stem for path in STORED.glob("*.names"))
 RELEASES_WITH_JOBS = [release for release in RELEASES if (STORED / f"{release}.tar.xz").exists()]
 INPUTS = [f"qkv.h5:/{name}" for name in "qkv"]
 PLAIN_AVX2 = {"NUMBA_CPU_NAME": "haswell", "NUMBA_CPU_FEATURES": "+avx,+avx2,+fma"}  # as in conftest.py
@@ -108,7 +108,7 @@ def smallest_budget(plan):
 
 def stopped_at(point, run):
     """Call ``run``, and stop its job at the stopping point with this number. Return how many it has reached."""
-    from cqsa_arrays.durable.checkpoint import LaneCheckpoint
+    from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 
     reached, points = LaneCheckpoint.reached, count()
 

@@ -10,9 +10,9 @@ import pytest
 import store_labelled_pickles
 from store_pickles import X, attend
 from store_release import RELEASES, STORED
+from support.cover_check import check_cover
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.cover import check_cover
 
 
 def values_of(release):

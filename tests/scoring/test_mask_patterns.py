@@ -12,10 +12,10 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 from support.cases import random_attention
+from support.cover_check import check_cover
 from support.effort import examples
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.scoring.masking.base import Mask
 from cqsa_arrays.scoring.masking.condition import intervals_of

@@ -13,12 +13,12 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.dense import assert_close, dense
+from support.cover_check import check_cover
 from support.engine_fixtures import own_threads, two_processors  # noqa: F401
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover
 from cqsa_arrays.scoring.masking.base import IntervalMask, Mask
 from cqsa_arrays.scoring.ranges import Cut, Range

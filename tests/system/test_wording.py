@@ -149,7 +149,7 @@ def test_no_message_writes_a_setting_itself() -> None:
     names = {action.dest for command in parser.commands.values() for action in command.actions}
     assert {"memory", "overwrite", "checkpoint", "scratch"} <= names
     python = re.compile(rf"\b({'|'.join(sorted(names | {'follow_links', 'durable'}))})=|\bOptions\(")
-    option, commands = re.compile(r"--[a-z]"), re.compile(r"cli/|compat/flags|operations/\w+/command\.py")
+    option, commands = re.compile(r"--[a-z]"), re.compile(r"cli/|operations/\w+/command\.py")
     wrong = [
         (place, text)
         for place, text in messages()

@@ -20,10 +20,10 @@ from typing import NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
-from ..cover import Cover, CqsCover, Step
-from ..scoring.masking.base import Mask
-from ..scoring.ranges import Cut, Range
-from ..system.errors import CqsaError
+from cqsa_arrays.cover import Cover, CqsCover, Step
+from cqsa_arrays.scoring.masking.base import Mask
+from cqsa_arrays.scoring.ranges import Cut, Range
+from cqsa_arrays.system.errors import CqsaError
 
 # Largest number of CQS chunks whose c^2 pairs are counted one by one, which takes 1 to 2 microseconds each.
 COUNTED_CHUNKS = 5000
