@@ -7,10 +7,9 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, fields
 from functools import wraps
 from inspect import signature
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
-from ..system.aliases import NAMES, with_field_aliases
-from ..system.pickles import listed_options
+from ..system.pickles import named_options
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -38,7 +37,6 @@ def _with_call_advice(cls: type[T]) -> type[T]:
 
 
 @_with_call_advice
-@with_field_aliases
 @dataclass(frozen=True, kw_only=True)
 class Options:
     """Less common settings of a call. Every operation takes them as ``options``, and the defaults suit most uses.
@@ -124,8 +122,6 @@ class Options:
         File in which to record a timeline of what each thread did. Open it with https://ui.perfetto.dev or
         chrome://tracing, or draw it with ``cqsa plot``. It replaces an earlier timeline of this library, but that of
         another program only with ``overwrite``.
-    checkpoint_s, max_time_s : float or str, optional
-        Aliases of ``checkpoint`` and ``max_time``. Passing both a name and its alias raises ArgumentError.
 
     Examples
     --------
@@ -145,8 +141,8 @@ class Options:
     durable: bool = False
     lanes: int = 1
     cpu_lanes: int = 0
-    checkpoint_s: float | str | None = None
-    max_time_s: float | str | None = None
+    checkpoint: float | str | None = None
+    max_time: float | str | None = None
     restart: bool = False
     check_inputs: str = "sampled"
     trace: str | os.PathLike[str] | None = None
@@ -155,13 +151,9 @@ class Options:
     reads: str = "auto"
     skip: bool = True
 
-    if TYPE_CHECKING:  # the decorator adds these names of checkpoint_s and max_time_s
-        checkpoint: float | str | None = None
-        max_time: float | str | None = None
-
     def __repr__(self) -> str:
         changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
-        arguments = ", ".join(f"{NAMES.get(name, name)}={getattr(self, name)!r}" for name in changed)
+        arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in changed)
         return f"Options({arguments})"
 
     def __eq__(self, other: object) -> bool:
@@ -175,14 +167,14 @@ class Options:
     def _compared(self) -> tuple[Any, ...]:
         """Return the values of the fields, with False for the default of ``progress``.
 
-        That was its default up to 0.8.0. Options that these releases have pickled stay equal to those of the same code.
+        Some pickles have False as that default, and must equal the options that the same code makes.
         """
         values = {field.name: getattr(self, field.name) for field in fields(self)}
         values["progress"] = bool(self.progress)
         return tuple(values.values())
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
-        vars(self).update(listed_options(state) if isinstance(state, list) else state)
+        vars(self).update(named_options(state))
 
 
 DEFAULTS = Options()

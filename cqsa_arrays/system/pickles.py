@@ -14,13 +14,17 @@ _OPTIONS = (
     "durable", "lanes", "checkpoint_s", "max_time_s", "restart", "check_inputs", "trace",
 )  # fmt: skip
 _LATER_OPTIONS = "locking", "check_inputs", "trace"
+# Releases before 0.11 had these names for two fields.
+_RENAMED_OPTIONS = {"checkpoint_s": "checkpoint", "max_time_s": "max_time"}
 
 
-def listed_options(values: list[Any]) -> dict[str, Any]:
-    """Name the values of ``Options`` that a release has pickled."""
-    has_all = len(values) == len(_OPTIONS)
-    names = [name for name in _OPTIONS if has_all or name not in _LATER_OPTIONS]
-    return dict(zip(names, values, strict=True))
+def named_options(state: dict[str, Any] | list[Any]) -> dict[str, Any]:
+    """Return the fields of ``Options`` that any release has pickled, by their present names."""
+    if isinstance(state, list):
+        has_all = len(state) == len(_OPTIONS)
+        names = [name for name in _OPTIONS if has_all or name not in _LATER_OPTIONS]
+        state = dict(zip(names, state, strict=True))
+    return {_RENAMED_OPTIONS.get(name, name): value for name, value in state.items()}
 
 
 def defaults_for_new_fields(cls: Class) -> Class:

@@ -228,7 +228,7 @@ def test_a_resumed_job_has_the_bits_of_an_unbroken_one(tmp_path, monkeypatch, op
     unbroken = stored.run(operation, out="unbroken.h5", memory=memory, options=options)
     assert_right(case, operation, [np.asarray(array) for array in unbroken])
     with pytest.raises(cqsa.JobStopped):
-        stored.run(operation, out="out.h5", memory=memory, options=replace(options, max_time_s=1e-9))
+        stored.run(operation, out="out.h5", memory=memory, options=replace(options, max_time=1e-9))
     while not cqsa.status("out.h5").finished:
         with suppress(cqsa.JobStopped):
             cqsa.resume("out.h5", max_time=1e-9, memory="64MiB")  # with room for a larger scratch

@@ -232,7 +232,7 @@ def test_a_sliding_job_resumes_with_the_same_bits(small_tiles, tmp_path, monkeyp
     assert "of which the last" in str(cqsa.plan(*arguments, **how, out="out.h5", options=Options(durable=True)))
     for _ in range(3):
         with pytest.raises(cqsa.JobStopped):
-            cqsa.attention(*arguments, **how, out="out.h5", options=Options(durable=True, max_time_s=1e-6))
+            cqsa.attention(*arguments, **how, out="out.h5", options=Options(durable=True, max_time=1e-6))
     assert np.array_equal(cqsa.resume("out.h5"), expected)
 
 

@@ -145,7 +145,7 @@ def test_a_job_in_the_smallest_budget_has_the_bits_of_a_resumed_one(name, launch
     np.save("x.npy", x)
     inputs = ["x.npy"] * 3
     other, shown = image_masks()[name]
-    options = cqsa.Options(durable=True, threads=1, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, checkpoint=0)
     call = {"mask": IMAGE.mask & other, "device": "cpu", "options": options}
     with pytest.raises(cqsa.BudgetError) as refusal:
         cqsa.plan(*inputs, **call, out="out.h5", memory=1)
@@ -154,7 +154,7 @@ def test_a_job_in_the_smallest_budget_has_the_bits_of_a_resumed_one(name, launch
     assert len(launches) > 1
     assert_close(whole, dense(x, x, x, IMAGE.shown & shown))
     with pytest.raises(cqsa.JobStopped):
-        cqsa.attention(*inputs, **call | {"options": replace(options, max_time_s=1e-6)}, out="out.h5")
+        cqsa.attention(*inputs, **call | {"options": replace(options, max_time=1e-6)}, out="out.h5")
     assert np.array_equal(cqsa.attention(*inputs, **call, out="out.h5"), whole)
     assert cqsa.verify(np.asarray(whole), x, x, x, mask=call["mask"]).passed
 

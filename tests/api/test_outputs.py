@@ -122,7 +122,7 @@ def test_a_job_is_found_through_its_link(capsys):
             self.polls += 1
             return "enough" if self.polls > 1 else None
 
-    options = Options(durable=True, checkpoint_s=0, cover="cqs", chunks=3)
+    options = Options(durable=True, checkpoint=0, cover="cqs", chunks=3)
     request = Request(q="in.h5:/q", k="in.h5:/k", v="in.h5:/v", out="link.h5", options=options)
     with prepared(request) as job, pytest.raises(JobStopped):
         run_share(job, Share(), StopSoon(None))

@@ -62,7 +62,7 @@ def test_options_that_change_nothing_need_no_executor(tmp_path) -> None:
     x = np.random.default_rng(0).standard_normal((2, 40, 8))
     options = cqsa.Options(
         sync=False, host_memory="1GiB", scratch=tmp_path, overwrite=True, follow_links=True, locking=False, lanes=1,
-        checkpoint_s=60, check_inputs="full", reads="positioned", kernel="vector", threads=np.int64(2),
+        checkpoint=60, check_inputs="full", reads="positioned", kernel="vector", threads=np.int64(2),
     )  # fmt: skip
     with as_whole():
         for function in (cqsa.log_sum_exp, cqsa.column_sums):

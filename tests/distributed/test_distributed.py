@@ -78,7 +78,7 @@ def here(tmp_path, monkeypatch):
     make_inputs("qkv.h5", InputSpec(tokens=TOKENS, heads=2, head_dim=64, seed=1))
 
 
-HOW = {"causal": True, "memory": "40MiB", "device": "cpu", "options": cqsa.Options(threads=1, chunks=7, checkpoint_s=0)}
+HOW = {"causal": True, "memory": "40MiB", "device": "cpu", "options": cqsa.Options(threads=1, chunks=7, checkpoint=0)}
 
 
 def expected(lanes: int) -> np.ndarray:

@@ -40,7 +40,7 @@ def kill_one():
 
 ray.init(num_cpus=2, include_dashboard=False, object_store_memory=80_000_000, log_to_driver=False)
 inputs = {name: f"qkv.h5:/{name}" for name in "qkv"}
-options = cqsa.Options(threads=1, checkpoint_s=0)
+options = cqsa.Options(threads=1, checkpoint=0)
 killer = threading.Thread(target=kill_one)
 killer.start()
 found = cqsa_arrays.distributed.attend(
@@ -117,7 +117,7 @@ def negated(x):
 out = os.path.abspath("out.h5")
 os.mkdir(f"{out}.deaths")
 ray.init(num_cpus=2, _memory=600 << 20, include_dashboard=False, object_store_memory=80_000_000, log_to_driver=False)
-options = cqsa.Options(threads=1, checkpoint_s=0)
+options = cqsa.Options(threads=1, checkpoint=0)
 run(ray, cqsa.map_rows, negated, "qkv.h5:/q", out=out, memory="40MiB", lanes=2, retries=1, options=options)
 """
 

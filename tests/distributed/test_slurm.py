@@ -130,7 +130,7 @@ def test_a_refused_directive_leaves_the_script_in_place(here, capsys) -> None:
 @pytest.mark.parametrize(("x", "refusal"), [(np.ones((9, 4)), "arrays in memory"), ("qkv.h5:/q", "given to map_rows")])
 def test_a_job_that_only_its_script_can_continue_is_refused(here, capsys, x, refusal) -> None:
     with pytest.raises(cqsa.JobStopped):
-        cqsa.map_rows(np.tanh, x, out="out.h5", memory="64MiB", options=cqsa.Options(durable=True, max_time_s=0))
+        cqsa.map_rows(np.tanh, x, out="out.h5", memory="64MiB", options=cqsa.Options(durable=True, max_time=0))
     assert refusal in run_command(capsys, "submit", "out.h5", "--slurm", "--tasks", "2").err
 
 

@@ -253,6 +253,6 @@ def test_a_commit_that_nobody_knows_of_leaves_the_slots_alone(here, case) -> Non
 
 def test_numbers_of_numpy(here) -> None:
     x = np.ones((1, 300, 8), "f4")
-    options = Options(durable=True, lanes=np.int64(2), chunks=np.int64(3), checkpoint_s=np.float32(1))
+    options = Options(durable=True, lanes=np.int64(2), chunks=np.int64(3), checkpoint=np.float32(1))
     cqsa.attention(x, x, x, out="out.h5", device="cpu", memory=np.int64(64 << 20), options=options)
     assert os.listdir() == ["out.h5"]

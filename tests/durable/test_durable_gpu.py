@@ -95,7 +95,7 @@ def data(path: str = "out.h5") -> tuple[bytes, bytes]:
 
 
 def durable(options: Options, **changes) -> Options:
-    return replace(options, durable=True, threads=2, checkpoint_s=0.0, **changes)
+    return replace(options, durable=True, threads=2, checkpoint=0.0, **changes)
 
 
 class StopAt(Stop):
@@ -202,7 +202,7 @@ def test_a_commit_that_does_not_wait_for_the_device_would_be_seen(here, monkeypa
     """Saving states while launches are under way gives wrong ones."""
     make_inputs("qkv.h5", InputSpec(tokens=1700, heads=3, head_dim=16, dtype="float16", seed=2))
     common = {**{name: f"qkv.h5:/{name}" for name in "qkv"}, "causal": True, "device": "cuda", "out": "out.h5"}
-    options = Options(cover="cqs", chunks=7, restart=True, durable=True, checkpoint_s=1e9)
+    options = Options(cover="cqs", chunks=7, restart=True, durable=True, checkpoint=1e9)
     for waits in (True, False):
         right = set()
         for places in range(3, 9):

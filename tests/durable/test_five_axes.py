@@ -47,7 +47,7 @@ def stop_job(monkeypatch, name, out):
 
     with monkeypatch.context() as patch, pytest.raises(cqsa.JobStopped):  # noqa: PT012
         patch.setattr(LaneCheckpoint, "reached", stop_at_point)
-        denoise(name, out, durable=True, threads=1, chunks=7, checkpoint_s=0, check_inputs="full")
+        denoise(name, out, durable=True, threads=1, chunks=7, checkpoint=0, check_inputs="full")
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,7 @@ def sst(tmp_path, monkeypatch, caplog):
 def start(operation, out, fill=288, **options):
     rows = cqsa.patches("parts/sst-*.nc:/sst", 3, fill=fill)
     last = {cqsa.attention: [cqsa.patches("parts/sst-*.nc:/sst", 1)], cqsa.top_k: [2], cqsa.log_sum_exp: []}[operation]
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0, **options)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0, **options)
     arguments = {"score": cqsa.gaussian(5), "mask": cqsa.grid_window(rows.grid, 2), "device": "cpu"}
     return operation(rows, rows, *last, **arguments, out=out, options=options)
 

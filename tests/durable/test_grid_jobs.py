@@ -45,7 +45,7 @@ def call(name="scan.h5:/volume", size=3):
 
 def attend(out, name="scan.h5:/volume", size=3, **options):
     arrays, arguments = call(name, size)
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0, **options)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0, **options)
     return cqsa.attention(*arrays, **arguments, device="cpu", out=out, options=options)
 
 

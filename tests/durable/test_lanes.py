@@ -243,8 +243,8 @@ def test_lanes_without_a_job_have_the_bits_of_one(here, cover, lanes) -> None:
     [
         ({"durable": True}, "durable: a durable job needs an output file"),
         ({"lanes": 0}, "lanes: found 0; expected a whole number, at least 1"),
-        ({"checkpoint_s": -1.0}, "checkpoint: found -1.0"),
-        ({"max_time_s": 3.0}, "max_time: only a durable job can use this option"),
+        ({"checkpoint": -1.0}, "checkpoint: found -1.0"),
+        ({"max_time": 3.0}, "max_time: only a durable job can use this option"),
     ],
 )
 def test_options_of_jobs_that_cannot_be(options, says) -> None:
@@ -261,7 +261,7 @@ def test_a_durable_call_on_arrays_in_memory(here) -> None:
     call = {"causal": True, "device": "cpu", "out": "out.h5"}
     expected = cqsa.attention(q, k, v, causal=True, device="cpu", options=Options(chunks=7))
     with pytest.raises(cqsa.JobStopped, match="time limit reached"):
-        cqsa.attention(q, k, v, **call, options=Options(chunks=7, durable=True, max_time_s=0.0))
+        cqsa.attention(q, k, v, **call, options=Options(chunks=7, durable=True, max_time=0.0))
     assert os.path.isdir("out.h5.job")
     with pytest.raises(
         cqsa.StorageError, match=r"v: the array is not the input .*differences: sampled values.*Pass the original"

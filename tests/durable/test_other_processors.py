@@ -18,7 +18,7 @@ from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system import llvm_target
 
-OPTIONS = Options(chunks=3, durable=True, max_time_s=1e-6)
+OPTIONS = Options(chunks=3, durable=True, max_time=1e-6)
 
 
 @pytest.mark.slow
@@ -79,7 +79,7 @@ def use_another_exp(patch) -> None:
 @pytest.mark.parametrize("change", [use_another_instruction_set, use_another_model, use_another_llvm, use_another_exp])
 def test_a_numba_job_is_bound_to_what_decides_its_bits(here, monkeypatch, change) -> None:
     make_inputs("qkv.h5", InputSpec(tokens=200, heads=1, head_dim=8, seed=1))
-    options = Options(chunks=3, durable=True, max_time_s=1e-6, kernel="numba")
+    options = Options(chunks=3, durable=True, max_time=1e-6, kernel="numba")
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention("qkv.h5:/q", "qkv.h5:/k", "qkv.h5:/v", out="out.h5", options=options)
 

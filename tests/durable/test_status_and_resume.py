@@ -117,7 +117,7 @@ def test_arguments_of_resume_are_named(dead) -> None:
 def test_a_job_of_arrays_in_memory_names_the_remedy(here) -> None:
     q = np.ones((2, 50, 8), "float32")
     with pytest.raises(cqsa.JobStopped):
-        cqsa.attention(q, q, q, out="out.h5", options=cqsa.Options(durable=True, max_time_s=0))
+        cqsa.attention(q, q, q, out="out.h5", options=cqsa.Options(durable=True, max_time=0))
     assert cqsa.status("out.h5").state == "stopped"
     with pytest.raises(cqsa.ArgumentError, match="Repeat the call that started it"):
         cqsa.resume("out.h5")

@@ -31,7 +31,7 @@ def folder(tmp_path, monkeypatch):
 
 def test_any_later_call_removes_the_passes_of_a_killed_one_and_keeps_jobs():
     with pytest.raises(cqsa.JobStopped):
-        cqsa.column_sums(X, X, out="job.h5", options=cqsa.Options(durable=True, max_time_s=0))
+        cqsa.column_sums(X, X, out="job.h5", options=cqsa.Options(durable=True, max_time=0))
     of_job = set(Path().rglob("*"))
     assert subprocess.run([sys.executable, "-c", KILLED], check=False).returncode == 9
     assert len(list(Path().glob("cqsa-*/*/pass-1.h5"))) == 1

@@ -161,7 +161,7 @@ def test_a_stopped_job_goes_on_and_is_verified(device, cover, tmp_path: Path, mo
     monkeypatch.chdir(tmp_path)
     arrays = qkv(4, 2, queries=250, keys=250)
     inputs = written(arrays)
-    options = Options(cover=cover, durable=True, lanes=2, max_time_s=1e-6)
+    options = Options(cover=cover, durable=True, lanes=2, max_time=1e-6)
     call = {"causal": True, "device": device, "out": "out.h5", "options": options}
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*inputs, memory=least(*inputs, **call), **call)

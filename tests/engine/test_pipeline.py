@@ -58,7 +58,7 @@ def run(function, **options):
     return cqsa.map_rows(function, "x.npy", out="out.h5", block_rows=10, options=cqsa.Options(threads=2, **options))
 
 
-@pytest.mark.parametrize("options", [{}, {"lanes": 3}, {"durable": True, "checkpoint_s": 1000}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"lanes": 3}, {"durable": True, "checkpoint": 1000}], ids=str)
 def test_no_memory_is_reused_too_early(short_parts, parts_in_flight, options):
     assert np.array_equal(run(np.negative, **options)[...], -X)
     assert max(parts_in_flight) == 2
@@ -67,7 +67,7 @@ def test_no_memory_is_reused_too_early(short_parts, parts_in_flight, options):
 def test_a_commit_waits_for_the_queue(short_parts, parts_in_flight):
     for _ in range(3):
         with suppress(cqsa.JobStopped):
-            run(np.negative, durable=True, max_time_s=1e-9)
+            run(np.negative, durable=True, max_time=1e-9)
     assert not os.path.exists("out.h5")
     assert np.array_equal(run(np.negative, durable=True)[...], -X)
 

@@ -236,7 +236,7 @@ def test_a_commit_includes_the_tile_that_is_being_written(late_writes, tmp_path,
         if record.position.task == 2:
             raise ZeroDivisionError
 
-    call = {"mask": WINDOW, "device": "cpu", "options": cqsa.Options(durable=True, checkpoint_s=0)}
+    call = {"mask": WINDOW, "device": "cpu", "options": cqsa.Options(durable=True, checkpoint=0)}
     monkeypatch.setattr(checkpoint.LaneCheckpoint, "_commit", crash)
     with pytest.raises(ZeroDivisionError):
         cqsa.attention(*arrays, out=tmp_path / "out.h5", **call)

@@ -50,7 +50,7 @@ def test_stopped_at_any_place(folder, kind, dtype) -> None:
     cover = "rectangular" if kind == "tiles" else "cqs"
     chunks = {"cqs": 7, "tiles": None, "states elsewhere": 13, "lanes": 7}[kind]
     q, k, v = qkv(1, sized(3, 2), sized(5000, 1700), 64, dtype=dtype)
-    options = Options(cover=cover, chunks=chunks, durable=True, checkpoint_s=0.0, lanes=2 if kind == "lanes" else 1)
+    options = Options(cover=cover, chunks=chunks, durable=True, checkpoint=0.0, lanes=2 if kind == "lanes" else 1)
     call = {"q": q, "k": k, "v": v, "causal": True, "device": "cuda", "out": "out.h5", "options": options}
     if kind in ("tiles", "states elsewhere"):
         arguments = {"causal": True, "device": "cuda", "out": "out.h5", "options": options}
@@ -72,7 +72,7 @@ def test_stopped_at_any_place(folder, kind, dtype) -> None:
 def moving(request, monkeypatch):
     """Options of a job that is begun on a GPU."""
     if request.param == "chunks":
-        return Options(cover="cqs", chunks=7, durable=True, checkpoint_s=0.0)
+        return Options(cover="cqs", chunks=7, durable=True, checkpoint=0.0)
     choose = importlib.import_module("cqsa_arrays.planner.choose")
 
     def only(problem, machine, budget_bytes, lanes):
@@ -80,7 +80,7 @@ def moving(request, monkeypatch):
 
     keep_first_choice(monkeypatch)
     monkeypatch.setattr(choose, "rectangular_candidates", only)
-    return Options(cover="rectangular", durable=True, checkpoint_s=0.0)
+    return Options(cover="rectangular", durable=True, checkpoint=0.0)
 
 
 def test_a_job_of_files_goes_on_on_the_cpu(folder, moving) -> None:
@@ -101,7 +101,7 @@ def test_a_job_of_files_goes_on_on_the_cpu(folder, moving) -> None:
 def test_a_job_keeps_its_kernel_under_a_budget_that_would_choose_another(folder) -> None:
     q, k, v = qkv(1, 1, 8300, 9, keys=64, value_dim=1)
     call = {"score": cqsa.gaussian(2.0), "device": "cuda", "out": "out.h5"}
-    call["options"] = Options(durable=True, checkpoint_s=0.0)
+    call["options"] = Options(durable=True, checkpoint=0.0)
     small = {**call, "memory": "200KiB"}
     assert "rows.cu" in cqsa.plan(q, k, v, **small).kernel
     assert "forward.cu" in cqsa.plan(q, k, v, **call).kernel

@@ -305,7 +305,7 @@ def test_a_job_of_the_general_kernel_keeps_it_on_a_sound_machine(sabotage, speci
     sabotage(*WRONG, specialised)
     unbroken = attend_as_job("unbroken.h5")[...]
     with pytest.raises(cqsa.JobStopped):
-        attend_as_job("out.h5", max_time_s=1e-9)
+        attend_as_job("out.h5", max_time=1e-9)
     sabotage.undo()
     caplog.clear()
     cqsa.run_lane("out.h5")
@@ -316,7 +316,7 @@ def test_a_job_of_the_general_kernel_keeps_it_on_a_sound_machine(sabotage, speci
 
 def test_a_worker_that_cannot_run_the_kernel_of_its_job_takes_no_lane(sabotage, specialised, capsys):
     with pytest.raises(cqsa.JobStopped):
-        attend_as_job("out.h5", max_time_s=1e-9)
+        attend_as_job("out.h5", max_time=1e-9)
     before = sorted(os.walk("out.h5.job"))
     sabotage(*WRONG, specialised)
     for go_on in (cqsa.run_lane, cqsa.resume, attend_as_job):

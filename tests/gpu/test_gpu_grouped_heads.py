@@ -86,7 +86,7 @@ def test_a_stopped_job_of_files_goes_on(gpu, folder, cover):
     arrays = qkv(6, 3, batch=1, dtype="f2")
     with h5py.File("in.h5", "w") as file:
         file.update(dict(zip("qkv", arrays, strict=True)))
-    names, options = [f"in.h5:/{name}" for name in "qkv"], Options(cover=cover, durable=True, max_time_s=1e-6)
+    names, options = [f"in.h5:/{name}" for name in "qkv"], Options(cover=cover, durable=True, max_time=1e-6)
     call = {"causal": True, "device": "cuda", "out": "out.h5", "options": options}
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*names, memory=least_bytes(*names, **call), **call)

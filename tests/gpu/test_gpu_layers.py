@@ -43,7 +43,7 @@ def test_heads_are_joined_and_split_in_a_streamed_job_that_is_resumed(dtype):
         call(memory=1, out="out.h5")
     call = partial(call, memory=refused.value.needed_bytes)
     with pytest.raises(cqsa.JobStopped):
-        call(out="out.h5", options=cqsa.Options(durable=True, max_time_s=1e-9))
+        call(out="out.h5", options=cqsa.Options(durable=True, max_time=1e-9))
     assert_close(out := cqsa.resume("out.h5"), split(x.astype("f8") @ weight.astype("f8").T + x.astype("f8"), 2))
     assert out[...].tobytes() == call().tobytes()
     assert cqsa.verify("out.h5").passed

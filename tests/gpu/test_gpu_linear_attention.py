@@ -103,7 +103,7 @@ def test_a_streamed_job_is_resumed_with_the_same_bits_and_verified(monkeypatch, 
     expected = call(out="whole.h5", options=options())[...]
     monkeypatch.setattr(Pace, "rows", lambda *_: 128)
     with pytest.raises(cqsa.JobStopped):
-        call(out="out.h5", options=options(max_time_s=1e-9))
+        call(out="out.h5", options=options(max_time=1e-9))
     assert cqsa.resume("out.h5")[...].tobytes() == expected.tobytes()
     assert cqsa.verify("out.h5", rows=64).passed
 

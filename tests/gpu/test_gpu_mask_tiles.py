@@ -206,7 +206,7 @@ def test_the_labels_of_a_batch_are_sent_once_for_all_tiles(small_tiles, monkeypa
 def test_a_job_with_lean_scratch_keeps_its_bits_if_it_resumes_with_more_memory(folder, monkeypatch, name):
     arrays = qkv(1, 1, QUERIES, 16, keys=4000)
     blocks = cqsa.block_sparse(np.random.default_rng(0).random((7, 125)) < 0.02, 32)
-    options = cqsa.Options(chunks=1, durable=True, checkpoint_s=0.0)
+    options = cqsa.Options(chunks=1, durable=True, checkpoint=0.0)
     mask = blocks if name == "blocks" else MASKS[name](None)[0]
     call = {"mask": mask, "device": "cuda", "out": "out.h5", "options": options}
     least = least_bytes(*arrays, **call)

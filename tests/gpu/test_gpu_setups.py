@@ -59,7 +59,7 @@ def test_a_stored_job_keeps_its_device_and_a_budget_for_the_gpu_gets_it():
             file["x"], file["large"] = np.tile(x, (1, 8, 1)), large[:6000]
         for name, device in ("x", "cuda:0"), ("large", "cpu"):
             arrays, options = [f"in.h5:/{name}"] * 3, {"durable": True, "chunks": 3}
-            stopping = cqsa.Options(**options, max_time_s=1e-9)
+            stopping = cqsa.Options(**options, max_time=1e-9)
             try:
                 cqsa.attention(*arrays, out=f"{name}.h5", device=device, options=stopping)
             except cqsa.JobStopped:

@@ -72,7 +72,7 @@ def test_a_job_on_the_second_gpu_launches_nothing_on_the_first(arrays, files):
 
 
 def test_the_command_resumes_a_job_of_one_gpu_on_both(arrays, files):
-    options = Options(chunks=3, lanes=2, durable=True, max_time_s=1e-6)
+    options = Options(chunks=3, lanes=2, durable=True, max_time=1e-6)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*files, causal=True, device="cuda:1", out="out.h5", options=options)
     command = [sys.executable, "-m", "cqsa_arrays", "resume", "out.h5", "--device", ",".join(BOTH)]

@@ -65,7 +65,7 @@ def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypat
     call(out="whole.h5", options=cqsa.Options(durable=True, lanes=3, chunks=3))
     assert skipped(verdicts, method, passes)
     with pytest.raises(cqsa.JobStopped):
-        call(out="out.h5", options=cqsa.Options(durable=True, lanes=3, chunks=3, max_time_s=1e-9))
+        call(out="out.h5", options=cqsa.Options(durable=True, lanes=3, chunks=3, max_time=1e-9))
     cqsa.resume("out.h5")
     with h5py.File("out.h5") as resumed, h5py.File("whole.h5") as whole:
         assert all(np.array_equal(resumed[one], whole[one]) for one in whole)

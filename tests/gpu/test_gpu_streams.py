@@ -96,7 +96,7 @@ def test_rows_that_no_launch_has_reached_are_committed_as_empty(folder, monkeypa
     for name, array in zip("qkv", arrays, strict=True):
         np.save(f"{name}.npy", array)
     monkeypatch.setattr(cqsa.Plan, "part_rows", 128)
-    options = Options(cover="cqs", chunks=3, durable=True, max_time_s=1e-9)  # stops after one part
+    options = Options(cover="cqs", chunks=3, durable=True, max_time=1e-9)  # stops after one part
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention("q.npy", "k.npy", "v.npy", device="cuda:0", out="out.h5", options=options)
     assert cqsa.status("out.h5").done_pairs > 0

@@ -258,7 +258,7 @@ def test_a_job_of_files_resumes_with_the_same_bits(monkeypatch, folder, operatio
     arrays, names = inputs("f2", heads=(2, 1), tokens=(400, 400)), [f"in.h5:/{name}" for name in "qkvg"]
     with h5py.File("in.h5", "w") as file:
         file.update(zip("qkvg", arrays, strict=True))
-    options = cqsa.Options(cover=cover, chunks=3 if cover == "cqs" else None, durable=True, checkpoint_s=0.0, lanes=2)
+    options = cqsa.Options(cover=cover, chunks=3 if cover == "cqs" else None, durable=True, checkpoint=0.0, lanes=2)
     monkeypatch.setattr(Pace, "rows", lambda *_: 128)
     expected = run(operation, names, causal=True, out="whole.h5", options=options)
     assert_right(operation, expected, arrays, Case(visible=np.tri(400, dtype=bool)))

@@ -125,7 +125,7 @@ def test_slices_of_gradients_share_their_weights_and_keep_their_bits(monkeypatch
 def test_a_job_that_a_retired_kernel_began_resumes(gpu, folder, monkeypatch, source):
     earlier = "sm_{}{} {}".format(*gpu.capability, source)
     q, k, v = qkv(1, 1, 600, 40, dtype="f2")
-    options = cqsa.Options(cover="cqs", chunks=3, durable=True, checkpoint_s=0.0)
+    options = cqsa.Options(cover="cqs", chunks=3, durable=True, checkpoint=0.0)
     call = {"q": q, "k": k, "v": v, "scale": -0.2, "device": "cuda:0", "out": "out.h5", "options": options}
     with monkeypatch.context() as patch:
         patch.setattr(JobRecord, "to_dict", lambda job: asdict(job) | {"arithmetic": earlier})

@@ -341,7 +341,7 @@ def test_the_mock_shows_a_slot_that_is_overwritten_too_early(monkeypatch, no_rac
 
 @pytest.mark.parametrize("chunks", [None, 7])
 def test_a_stopped_job_ends_with_the_same_bits(short_tiles, folder, chunks):
-    options = cqsa.Options(chunks=chunks, durable=True, checkpoint_s=0.0)
+    options = cqsa.Options(chunks=chunks, durable=True, checkpoint=0.0)
     call = denoising() | {"device": "cuda", "out": "out.h5", "options": options}
     cqsa.attention(**call)
     expected = data()

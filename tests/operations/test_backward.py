@@ -245,9 +245,7 @@ def test_a_job_that_is_stopped_after_each_part_gives_the_same_bits(kind):
     call, files = (cqsa.column_sums, FILES[:2]) if kind == "column sums" else (cqsa.attention_backward, FILES)
     whole = call(*files, **keywords, causal=True, out="whole.h5", options=cqsa.Options(durable=True, chunks=2))
     with pytest.raises(cqsa.JobStopped):
-        call(
-            *files, **keywords, causal=True, out="out.h5", options=cqsa.Options(durable=True, chunks=2, max_time_s=1e-9)
-        )
+        call(*files, **keywords, causal=True, out="out.h5", options=cqsa.Options(durable=True, chunks=2, max_time=1e-9))
     while not cqsa.status("out.h5").finished:
         with suppress(cqsa.JobStopped):
             cqsa.resume("out.h5", max_time=1e-9)

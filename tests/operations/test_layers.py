@@ -153,7 +153,7 @@ def test_a_linear_layer_between_a_norm_and_a_rotation():
     call = partial(cqsa.linear, **in_files(x=X, weight=UP, bias=C, norm_weight=A), norm="rms", eps=1, split_heads=5)
     call = partial(call, rotary={"frequencies": [1, 0.01], "offset": 3}, out="out.h5")
     with pytest.raises(cqsa.JobStopped):
-        call(options=cqsa.Options(durable=True, max_time_s=1e-9, chunks=3))
+        call(options=cqsa.Options(durable=True, max_time=1e-9, chunks=3))
     assert_close(cqsa.resume("out.h5"), turned(split(LAYERS["rms_norm"][2](WIDE) @ UP.T + C, 5), 3))
     assert cqsa.verify("out.h5").passed
 
@@ -191,7 +191,7 @@ def test_a_stopped_job_computes_the_same_blocks_and_a_finished_one_none(monkeypa
     blocks.clear()
     monkeypatch.setattr(pace, "HOST_PART_S", 1e-12)
     with pytest.raises(cqsa.JobStopped):
-        call(out="out.h5", options=cqsa.Options(durable=True, max_time_s=1e-9, threads=2))
+        call(out="out.h5", options=cqsa.Options(durable=True, max_time=1e-9, threads=2))
     while not cqsa.status("out.h5").finished:
         stops += 1
         with suppress(cqsa.JobStopped):

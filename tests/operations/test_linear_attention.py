@@ -148,7 +148,7 @@ def test_a_job_that_is_stopped_after_each_part_gives_the_same_bits(monkeypatch):
     whole, stops = cqsa.linear_attention(*paths, **call, out="whole.h5", options=cqsa.Options(durable=True)), 0
     monkeypatch.setattr("cqsa_arrays.engine.pace.HOST_FIRST_SHARE", 0)
     with pytest.raises(cqsa.JobStopped):
-        cqsa.linear_attention(*paths, **call, out="out.h5", options=cqsa.Options(durable=True, max_time_s=1e-9))
+        cqsa.linear_attention(*paths, **call, out="out.h5", options=cqsa.Options(durable=True, max_time=1e-9))
     while not cqsa.status("out.h5").finished:
         stops += 1
         with suppress(cqsa.JobStopped):

@@ -63,7 +63,7 @@ def test_a_job_of_booleans_that_was_begun_as_int64_continues():
         return cqsa.map_rows(np.signbit, X, dtype=dtype, out="o.h5", options=cqsa.Options(durable=True, **options))
 
     with pytest.raises(cqsa.JobStopped):
-        call("int64", max_time_s=1e-9, chunks=3)
+        call("int64", max_time=1e-9, chunks=3)
     assert call()[...].tobytes() == np.signbit(X).astype("int64").tobytes()
 
 
@@ -117,7 +117,7 @@ def test_only_the_same_call_continues_or_skips_a_job():
         return cqsa.map_rows(function, "x.npy", out="o.h5", block_rows=9, options=cqsa.Options(durable=True, **options))
 
     with pytest.raises(cqsa.JobStopped):
-        run(scaled(1), max_time_s=1e-9)
+        run(scaled(1), max_time=1e-9)
     assert not any(b"in no file" in path.read_bytes() for path in Path().rglob("*") if path.is_file())
     for call in (cqsa.resume, cqsa.run_lane):
         with pytest.raises(cqsa.ArgumentError, match="Repeat the call"):
@@ -153,7 +153,7 @@ def test_a_changed_input_is_named_in_place_of_the_function():
         return cqsa.map_rows(np.negative, "x.npy", out="o.h5", options=cqsa.Options(durable=True, **options))
 
     with pytest.raises(cqsa.JobStopped):
-        call(X, max_time_s=1e-9, chunks=3)
+        call(X, max_time=1e-9, chunks=3)
     with pytest.raises(cqsa.StorageError, match=r"x\.npy is not the input"):
         call(X + 1)
     assert (call(X)[...] == -X).all()

@@ -113,7 +113,7 @@ def folder(tmp_path, monkeypatch):
 
 both = pytest.mark.parametrize("kind", [Neighbours, Means])
 TOTAL, COUNT = within(X, Y, 0.5)
-STEP = {"out": "out.h5", "durable": True, "max_time_s": 1e-9}
+STEP = {"out": "out.h5", "durable": True, "max_time": 1e-9}
 
 
 def check(kind, results):
@@ -221,7 +221,7 @@ def test_verify_shows_the_progress_of_a_reference(monkeypatch, capsys):
 def test_log_sum_exp_has_files_resume_and_verify():
     call = {"mask": cqsa.window(200, 0, offset=-5), "score": cqsa.gaussian(0.3)}
     with pytest.raises(cqsa.JobStopped):
-        cqsa.log_sum_exp(*FILES, **call, out="out.h5", options=cqsa.Options(durable=True, chunks=3, max_time_s=1e-9))
+        cqsa.log_sum_exp(*FILES, **call, out="out.h5", options=cqsa.Options(durable=True, chunks=3, max_time=1e-9))
     np.testing.assert_allclose(cqsa.resume("out.h5")[...], cqsa.statistics(X, Y, Y, **call).lse(), rtol=1e-6, atol=1e-6)
     assert cqsa.verify("out.h5").passed
     with h5py.File("out.h5", "r+") as file:

@@ -116,7 +116,7 @@ def test_the_smallest_budget_works_for_every_output(folder, out):
 
 
 def test_a_job_resumes_after_each_part(folder):
-    options, shares = cqsa.Options(durable=True, chunks=3, lanes=2, max_time_s=1e-9), []
+    options, shares = cqsa.Options(durable=True, chunks=3, lanes=2, max_time=1e-9), []
     with pytest.raises(cqsa.JobStopped):
         cqsa.top_k(*FILES, 9, scale=1, out="out.h5", options=options)
     with pytest.raises(cqsa.ArgumentError, match="count 9"):
@@ -300,7 +300,7 @@ def test_the_best_keys_do_not_depend_on_the_unit(score, unit, dim, tmp_path):
     points[1] *= unit
     np.save(x := tmp_path / "x.npy", points)
     with pytest.raises(cqsa.JobStopped):
-        cqsa.top_k(x, x, 3, score=score, out=tmp_path / "o.h5", options=cqsa.Options(durable=True, max_time_s=0))
+        cqsa.top_k(x, x, 3, score=score, out=tmp_path / "o.h5", options=cqsa.Options(durable=True, max_time=0))
     scores, indices = cqsa.resume(tmp_path / "o.h5")
     assert scores.dtype == np.float64
     assert (indices[...] == expected).all()

@@ -32,7 +32,7 @@ FIELD = xr.Dataset(
         "height": 2.0,
     },
 )
-OPTIONS = cqsa.Options(durable=True, threads=1, chunks=7, lanes=2, checkpoint_s=0, check_inputs="full")
+OPTIONS = cqsa.Options(durable=True, threads=1, chunks=7, lanes=2, checkpoint=0, check_inputs="full")
 
 
 def column_call(name):

@@ -46,7 +46,7 @@ def write():
 
 def attend(name, stem):
     x, suffix = JOBS[name]
-    options = cqsa.Options(durable=True, threads=1, lanes=2, chunks=7, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, lanes=2, chunks=7, checkpoint=0)
     return cqsa.attention(x, x, x, causal=True, device="cpu", out=stem + suffix, options=options)
 
 

@@ -62,7 +62,7 @@ def points(cloud, count, seed):
 
 def run(job, out):
     skip = job.mode in ("sorted", "window")
-    options = cqsa.Options(durable=True, threads=1, lanes=3, checkpoint_s=0, skip=skip, **job.options)
+    options = cqsa.Options(durable=True, threads=1, lanes=3, checkpoint=0, skip=skip, **job.options)
     return getattr(cqsa, job.function)(*job.arguments, **job.keywords, device="cpu", out=out, options=options)
 
 

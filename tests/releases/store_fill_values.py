@@ -53,7 +53,7 @@ JOBS = {
 
 
 def attend(x, out):
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0)
     return cqsa.attention(x, x, x, score=cqsa.gaussian(2), causal=True, device="cpu", out=out, options=options)
 
 

@@ -40,7 +40,7 @@ def store_job(name):
     cpu_name, options, is_smallest = GPU_JOBS[name]
     JOBS[cpu_name].write()
     call = JOBS[cpu_name].call()
-    settings = {"device": "cuda", "out": "out.h5", "options": cqsa.Options(durable=True, checkpoint_s=0, **options)}
+    settings = {"device": "cuda", "out": "out.h5", "options": cqsa.Options(durable=True, checkpoint=0, **options)}
     if is_smallest:
         memory = smallest_budget(lambda memory: plan_of(call, memory=memory, **settings))
     else:

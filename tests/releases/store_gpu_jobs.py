@@ -39,7 +39,7 @@ def write(name):
 
 def attend(name):
     """Run the job with a budget that has no byte to spare."""
-    options = cqsa.Options(durable=True, cover="cqs", chunks=3, checkpoint_s=0)
+    options = cqsa.Options(durable=True, cover="cqs", chunks=3, checkpoint=0)
     arguments = {**JOBS[name][1], "device": "cuda", "out": "out.h5", "options": options}
     cqsa.attention(*INPUTS, memory=cqsa.plan(*INPUTS, **arguments).memory_bytes, **arguments)
 

@@ -32,7 +32,7 @@ JOBS = {
 
 
 def attend(name, out, memory, function=cqsa.attention):
-    options = cqsa.Options(durable=True, threads=1, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, checkpoint=0)
     mask = GRID.mask & JOBS[name][0]
     return function("x.npy", "x.npy", "x.npy", mask=mask, device="cpu", out=out, memory=memory, options=options)
 

@@ -250,7 +250,7 @@ JOBS = JOBS_OF_0_7 | JOBS_OF_0_8
 
 def settings_of(name, stem):
     job = JOBS[name]
-    options = cqsa.Options(durable=True, threads=1, checkpoint_s=0, **job.options)
+    options = cqsa.Options(durable=True, threads=1, checkpoint=0, **job.options)
     return {"device": "cpu", "out": stem + job.suffix, "options": options}
 
 

@@ -20,7 +20,7 @@ from store_release import PLAIN_AVX2, STORED, stopped_at
 import cqsa_arrays as cqsa
 
 X = np.resize(np.random.default_rng(0).integers(-8, 8, 1009), (2, 3000, 8)).astype("f4") / 8
-OPTIONS = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint_s=0)
+OPTIONS = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint=0)
 # The name of each input that a job finds by itself.
 NAMED = {
     "contiguous": "x.h5:/x",

@@ -25,7 +25,7 @@ CALLS = {
 
 
 def attend(out, call, **options):
-    options = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint_s=0, **options)
+    options = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint=0, **options)
     return cqsa.attention(*["x.npy"] * 3, **call, device="cpu", out=out, options=options)
 
 
@@ -39,6 +39,6 @@ if __name__ == "__main__":
                 attend("finished.h5", call)
                 for _ in range(2):
                     with suppress(cqsa.JobStopped):
-                        attend("out.h5", call, max_time_s=1e-9)
+                        attend("out.h5", call, max_time=1e-9)
                 archive.add(".", name)
                 archive.inodes.clear()  # or files of the next folder become links to these

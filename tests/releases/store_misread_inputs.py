@@ -51,7 +51,7 @@ def write():
 
 def attend(name, stem):
     inputs, suffix = JOBS[name]
-    options = cqsa.Options(durable=True, threads=1, lanes=2, chunks=7, checkpoint_s=0, check_inputs="full")
+    options = cqsa.Options(durable=True, threads=1, lanes=2, chunks=7, checkpoint=0, check_inputs="full")
     return cqsa.attention(*inputs, score=cqsa.gaussian(200), device="cpu", out=stem + suffix, options=options)
 
 

@@ -19,7 +19,7 @@ from store_release import INPUTS, PLAIN_AVX2, STORED, stopped_at
 
 import cqsa_arrays as cqsa
 
-OPTIONS = cqsa.Options(durable=True, threads=1, chunks=3, lanes=3, checkpoint_s=0)
+OPTIONS = cqsa.Options(durable=True, threads=1, chunks=3, lanes=3, checkpoint=0)
 
 
 def begin_on_cpu(out):

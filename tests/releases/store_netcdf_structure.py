@@ -107,7 +107,7 @@ JOBS = {
 def run_job(name, out):
     _, names, get = JOBS[name]
     operation = cqsa.attention if len(names) == 3 else cqsa.attention_backward
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0)
     pairs = {"mask": "x.nc:/mask", "bias": "x.nc:/bias"} if name == "short-pairs" else {}
     with ExitStack() as stack:
         arrays = {text: get(text, stack) for text in dict.fromkeys(names)}

@@ -29,7 +29,7 @@ AXES = {
 }
 SAMPLED_CHECK = cqsa.Options()
 FULL_CHECK = cqsa.Options(check_inputs="full")
-JOB = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint_s=0)
+JOB = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint=0)
 
 
 def inputs(name):

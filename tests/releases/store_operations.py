@@ -30,7 +30,7 @@ JOBS = {
 def options_of(job, **others):
     name, _, lanes, _ = JOBS[job]
     chunks = 7 if "in.h5:/q" in CALLS[name][1] else None
-    return cqsa.Options(durable=True, threads=1, lanes=lanes, chunks=chunks, checkpoint_s=0, **others)
+    return cqsa.Options(durable=True, threads=1, lanes=lanes, chunks=chunks, checkpoint=0, **others)
 
 
 def store_job(job):

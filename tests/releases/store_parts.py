@@ -61,7 +61,7 @@ def write(name):
 
 def attend(name, out):
     x = JOBS[name][0]()
-    options = cqsa.Options(durable=True, threads=1, lanes=2, chunks=7, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, lanes=2, chunks=7, checkpoint=0)
     return cqsa.log_sum_exp(x, x, causal=True, device="cpu", out=out, options=options)
 
 

@@ -92,7 +92,7 @@ def compute(name, x, **arguments):
 
 
 def run_job(name, out):
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0)
     return compute(name, JOBS[name][1], out=out, options=options)
 
 

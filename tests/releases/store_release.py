@@ -132,7 +132,7 @@ def attend(out, options, stop_at=None, **arguments):
 def store_job(options):
     with h5py.File("qkv.h5", "w") as file:
         file["q"], file["k"], file["v"] = np.random.default_rng(0).standard_normal((3, 2, 900, 4), "float32")
-    options = {**options, "checkpoint_s": 0}
+    options = {**options, "checkpoint": 0}
     points = attend("out.h5", options, causal=True)
     os.rename("out.h5", "finished.h5")
     # In the second head; with three lanes, one is done, one is begun and one is not.

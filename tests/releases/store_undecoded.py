@@ -60,7 +60,7 @@ JOBS = {
 
 
 def attend(values, out):
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0)
     return cqsa.attention("x.h5:/x", "x.h5:/x", values, causal=True, device="cpu", out=out, options=options)
 
 

@@ -31,7 +31,7 @@ def write():
 
 def attend(name, out):
     q, k = (f"x.nc:/{variable}" for variable in JOBS[name])
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0)
     return cqsa.attention(q, k, k, score=cqsa.gaussian(2.0), device="cpu", out=out, options=options)
 
 

@@ -124,7 +124,7 @@ RIGHT = {
 
 def run_job(name, out, **options):
     call = (WRONG | RIGHT)[name]()
-    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0, **options)
+    options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint=0, **options)
     return call(device="cpu", out=out, options=options)
 
 

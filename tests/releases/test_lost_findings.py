@@ -65,7 +65,7 @@ def test_a_job_with_committed_work_says_that_its_findings_are_lost(unpack, monke
 def test_a_checkpoint_without_pairs_is_no_committed_work(unpack, monkeypatch):
     unpack("9495188-cpu-modes", "sorted")
     job = JOBS["sorted"]
-    options = cqsa.Options(durable=True, threads=1, lanes=3, restart=True, max_time_s=1e-9)
+    options = cqsa.Options(durable=True, threads=1, lanes=3, restart=True, max_time=1e-9)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*job.arguments, **job.keywords, out="out.h5", options=options)
     path, _ = lose_findings(with_commits=False)

@@ -21,6 +21,8 @@ from support.release_marks import by_release
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import describe
 
+# The changelog names the successors of these keywords of Options.
+REMOVED = ("checkpoint_s", "max_time_s")
 # The lists of the first releases also have these internal names, which no result contains.
 INTERNAL = {
     "CoverError", "InputSpec", "PlotError", "as_source", "describe", "draw_cover", "main", "make_inputs",
@@ -53,7 +55,11 @@ def check_still_offered(released):
 
 def test_names_arguments_and_flags_are_still_offered():
     [latest] = STORED.glob("*.json")
-    check_still_offered(json.loads(latest.read_text()))
+    released = json.loads(latest.read_text())
+    released["Options"] = [name for name in released["Options"] if name.strip("*=") not in REMOVED]
+    for name in REMOVED:
+        del released[f"Options.{name}"]
+    check_still_offered(released)
 
 
 @pytest.mark.parametrize(

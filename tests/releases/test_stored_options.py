@@ -23,9 +23,17 @@ def test_pickles(release):
     assert pickle.loads(PICKLES[release]) == OPTIONS
 
 
+def test_pickles_with_the_earlier_names_of_times():
+    released = (
+        b"\x80\x02ccqsa_arrays.calls.options\nOptions\n)\x81}(X\x0c\x00\x00\x00checkpoint_sK\x05"
+        b"X\n\x00\x00\x00max_time_sX\x02\x00\x00\x008hub."
+    )
+    assert pickle.loads(released) == cqsa.Options(checkpoint=5, max_time="8h")
+
+
 def test_options_are_a_frozen_dataclass():
     assert {OPTIONS, dataclasses.replace(OPTIONS)} == {OPTIONS}
-    assert inspect.signature(cqsa.Options).parameters.keys() == {*dataclasses.asdict(OPTIONS), "checkpoint", "max_time"}
+    assert inspect.signature(cqsa.Options).parameters.keys() == dataclasses.asdict(OPTIONS).keys()
     with pytest.raises(TypeError, match="unexpected keyword argument 'thread'"):
         cqsa.Options(thread=2)
     with pytest.raises(dataclasses.FrozenInstanceError):

@@ -85,7 +85,7 @@ def test_a_stopped_job_goes_on_and_is_verified(argument, tmp_path: Path, monkeyp
     with h5py.File("qkv.h5", "w") as file:
         file.update(dict(zip("qkv", arrays, strict=True)))
         file.create_dataset("bias", data=bias, chunks=(1, 64, 100))
-    options = Options(cover="cqs", durable=True, lanes=2, max_time_s=1e-6)
+    options = Options(cover="cqs", durable=True, lanes=2, max_time=1e-6)
     call = {"causal": True, argument: "qkv.h5:/bias", "device": "cpu", "out": "out.h5", "options": options} | more
     inputs = [f"qkv.h5:/{name}" for name in "qkv"]
     with pytest.raises(cqsa.JobStopped):
@@ -140,7 +140,7 @@ BIASES = [None, "in.h5:/pairs", "in.h5:/keys", cqsa.alibi(1.0), cqsa.relative_bi
 def test_a_job_with_another_bias_is_another_job(files, first, second, stopped) -> None:
     """An unfinished one is not continued, a finished one is not taken for the result."""
     call = {"out": "out.h5", "device": "cpu"}
-    begun = Options(durable=True, max_time_s=1e-9 if stopped else None, cover="cqs", chunks=7, checkpoint_s=0)
+    begun = Options(durable=True, max_time=1e-9 if stopped else None, cover="cqs", chunks=7, checkpoint=0)
     with suppress(cqsa.JobStopped):
         cqsa.attention(*files, bias=BIASES[first], options=begun, **call)
     assert os.path.exists("out.h5") is not stopped

@@ -94,7 +94,7 @@ def test_a_stopped_job_goes_on_and_is_verified(device, tmp_path: Path, monkeypat
     with h5py.File("qkv.h5", "w") as file:
         file.update(dict(zip("qkv", arrays, strict=True)))
     bias, added = relative(4, -5, 0)
-    options = Options(cover="cqs", durable=True, lanes=2, max_time_s=1e-6)
+    options = Options(cover="cqs", durable=True, lanes=2, max_time=1e-6)
     call = {"causal": True, "bias": bias, "device": device, "out": "out.h5", "options": options}
     inputs = [f"qkv.h5:/{name}" for name in "qkv"]
     with pytest.raises(cqsa.JobStopped):

@@ -140,7 +140,7 @@ def test_a_job_goes_on_in_groups_of_heads_and_is_verified(tmp_path, monkeypatch,
     whole = cqsa.attention(x, x, x, score=score)
     call = {"score": score, "out": "out.h5", "memory": "8MiB"}
     with pytest.raises(cqsa.JobStopped):
-        cqsa.attention("x.npy", "x.npy", "x.npy", **call, options=cqsa.Options(**options, max_time_s=1e-6))
+        cqsa.attention("x.npy", "x.npy", "x.npy", **call, options=cqsa.Options(**options, max_time=1e-6))
     assert run_command(capsys, "verify", "out.h5", "--partial").code == 0
     assert relative(np.array(cqsa.resume("out.h5")), whole) < 1e-6
     assert cqsa.verify("out.h5", rows=900).passed

@@ -204,7 +204,7 @@ def test_a_job_goes_on_with_the_same_bits_and_is_verified(mask, cover, tmp_path:
     with h5py.File("qkv.h5", "w") as file:
         file.update(dict(zip("qkv", arrays(), strict=True)))
     inputs = ("qkv.h5:/q", "qkv.h5:/k", "qkv.h5:/v")
-    options = Options(cover=cover, durable=True, lanes=2, threads=2, max_time_s=1e-6)
+    options = Options(cover=cover, durable=True, lanes=2, threads=2, max_time=1e-6)
     where = {"device": "cpu", "out": "out.h5", "options": options}
     runs, call = 0, partial(cqsa.attention, *inputs, mask=mask, memory=int(1.2 * least(mask, **where)), **where)
     while runs < 50:
@@ -219,7 +219,7 @@ def test_a_job_goes_on_with_the_same_bits_and_is_verified(mask, cover, tmp_path:
                 assert verify_partial("out.h5").passed
             call = partial(cqsa.resume, "out.h5", max_time=1e-6)
     assert 1 < runs < 50
-    one_run = {**where, "out": "one_run.h5", "options": replace(options, max_time_s=None)}
+    one_run = {**where, "out": "one_run.h5", "options": replace(options, max_time=None)}
     cqsa.attention(*inputs, mask=mask, memory=int(1.2 * least(mask, **where)), **one_run)
     assert np.array_equal(cqsa.open("out.h5").out, cqsa.open("one_run.h5").out)
     report = cqsa.compare(cqsa.open("out.h5").out, expected(mask), tolerance=1e-6)

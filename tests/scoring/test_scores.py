@@ -135,7 +135,7 @@ def test_a_job_goes_on_and_is_verified(score, tmp_path, monkeypatch, capsys) -> 
     expected = np.array(cqsa.attention("x.npy", "x.npy", "x.npy", **call, options=cqsa.Options(**options)))
     Path("out.h5").unlink()
     with pytest.raises(cqsa.JobStopped):
-        cqsa.attention("x.npy", "x.npy", "x.npy", **call, options=cqsa.Options(**options, max_time_s=1e-6))
+        cqsa.attention("x.npy", "x.npy", "x.npy", **call, options=cqsa.Options(**options, max_time=1e-6))
     assert run_command(capsys, "verify", "out.h5", "--partial").code == 0
     assert np.array_equal(cqsa.resume("out.h5"), expected)
     said = str(cqsa.plan("x.npy", "x.npy", "x.npy", **score))

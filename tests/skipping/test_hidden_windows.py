@@ -113,7 +113,7 @@ def test_a_stopped_job_continues_in_its_order(verdicts, monkeypatch, tmp_path, m
     x = walk(np.random.default_rng(1), 2500)
     with h5py.File("x.h5", "w") as file:
         file["x"] = x
-    options = Options(durable=True, lanes=3, max_time_s=1e-9)
+    options = Options(durable=True, lanes=3, max_time=1e-9)
     with monkeypatch.context() as patch:
         if method == "stored":  # as release 0.4.0 began such jobs
             patch.setattr(sortable_mask, "hidden_window", lambda *_: None)

@@ -59,7 +59,7 @@ def searches(monkeypatch):
 
 
 def begin(name="attention", method="sorted", out="out.h5", **options):
-    options = Options(durable=True, lanes=3, max_time_s=1e-9, **options)
+    options = Options(durable=True, lanes=3, max_time=1e-9, **options)
     with pytest.raises(cqsa.JobStopped):
         getattr(cqsa, name)(*CALLS[name], **SCORES[method], out=out, options=options)
 

@@ -67,7 +67,7 @@ def test_every_output_is_written_replaced_and_verified(cluster_disk, caplog, out
 
 def test_a_stopped_job_is_resumed(cluster_disk):
     with pytest.raises(cqsa.JobStopped):
-        attend("out.h5", durable=True, lanes=2, cover="cqs", chunks=7, max_time_s=1e-9)
+        attend("out.h5", durable=True, lanes=2, cover="cqs", chunks=7, max_time=1e-9)
     assert_right(cqsa.resume("out.h5"))
 
 
@@ -121,7 +121,7 @@ def test_a_failed_map_stays_an_error(monkeypatch, code):
 def begin_sorted_job():
     """Begin a job whose last step copies its output, and give that output unusual permissions."""
     np.save("points.npy", cloud("uniform", np.random.default_rng(0), 2500, 2))
-    options = Options(durable=True, lanes=3, max_time_s=1e-9)
+    options = Options(durable=True, lanes=3, max_time=1e-9)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*["points.npy"] * 3, score=cqsa.gaussian(0.004), out="out.h5", options=options)
     os.chmod("out.h5.part", 0o604)

@@ -416,7 +416,7 @@ expected = cqsa.attention(x, x, x)
 def calls(where):
     right = np.array_equal(cqsa.attention(x, x, x), expected)  # of a kernel that is loaded
     right &= np.allclose(cqsa.attention(y, y, y), expected, atol=1e-5)
-    durable = cqsa.Options(durable=True, checkpoint_s=0)
+    durable = cqsa.Options(durable=True, checkpoint=0)
     right &= np.array_equal(cqsa.attention(x, x, x, out=f"{where}.h5", options=durable)[...], expected)
     file = [f"{where}.h5:/out"] * 3
     right &= np.array_equal(cqsa.attention(*file), cqsa.attention(expected, expected, expected))

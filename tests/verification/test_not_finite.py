@@ -109,7 +109,7 @@ def test_a_state_with_another_kind_fails(instead, monkeypatch):
         monkeypatch.setattr(HostAttention, "accumulate", faulty)
     arrays = arrays_with("v", np.inf, tokens=300)
     arrays["v"][::10, 2] = np.inf
-    options = cqsa.Options(durable=True, cover="cqs", chunks=3, max_time_s=1e-9)
+    options = cqsa.Options(durable=True, cover="cqs", chunks=3, max_time=1e-9)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*stored({name: arrays[name] for name in "qkv"}), out="out.h5", options=options)
     assert verify_partial("out.h5").passed == (instead is None)
@@ -135,7 +135,7 @@ def test_an_infinite_value_of_negligible_weight_may_give_nan(dtype, gap, tmp_pat
 
     with h5py.File(path := tmp_path / "qkv.h5", "w") as file:
         file.update(q=q, k=k, v=v)
-    options = cqsa.Options(durable=True, cover="cqs", chunks=3, max_time_s=1e-9)
+    options = cqsa.Options(durable=True, cover="cqs", chunks=3, max_time=1e-9)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*(f"{path}:/{name}" for name in "qkv"), out=tmp_path / "out.h5", options=options)
     assert verify_partial(tmp_path / "out.h5").passed

@@ -19,7 +19,6 @@ from ...durable.workers.free_lanes import NO_WORK
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, Locking, describe, target_of
 from ...storage.writing.partfile import PASSES_SUFFIX
-from ...system.aliases import with_aliases
 from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds
@@ -68,7 +67,6 @@ def status(out: str | os.PathLike[str]) -> JobStatus:
 
 
 @untraced
-@with_aliases
 def resume(
     out: str | os.PathLike[str],
     *,
@@ -101,7 +99,7 @@ def resume(
         ``device``, it gets the default budget of that device instead.
     max_time : float or str, optional
         A time limit, in seconds or as text such as "8h". At the limit, the job saves its progress and raises
-        JobStopped. ``max_time_s`` is accepted as an alias.
+        JobStopped.
     progress : bool, optional
         Whether to show a progress bar. By default it appears after five seconds, on a terminal or in a notebook.
     check_inputs : {"sampled", "full"}, default "sampled"
@@ -160,7 +158,6 @@ def resume(
 
 
 @untraced
-@with_aliases
 def run_lane(
     out: str | os.PathLike[str],
     lane: int | None = None,

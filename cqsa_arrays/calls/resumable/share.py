@@ -52,8 +52,11 @@ from ..prepare import copy_lazy_grids, wait_for_inputs
 from ..request import Job, Request, unfinished_call
 from ..skipping import skipping
 
-# Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.
-JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")
+# The options that a job keeps when it is resumed, by their keys in its record.
+JOB_OPTIONS = {
+    "host_memory": "host_memory", "cover": "cover", "chunks": "chunks", "threads": "threads", "lanes": "lanes",
+    "cpu_lanes": "cpu_lanes", "checkpoint_s": "checkpoint", "scratch": "scratch",
+}  # fmt: skip
 
 # A message names at most this many other processes that work on a job.
 MAX_PROCESSES_NAMED = 4
@@ -248,7 +251,8 @@ def _request_record(job: Job) -> dict[str, object]:
     request = job.request
     options = request.options
     problem = job.plan.problem
-    kept = {name: getattr(options, name) for name in (*JOB_OPTIONS, "reads")}
+    kept = {key: getattr(options, name) for key, name in JOB_OPTIONS.items() if key != "scratch"}
+    kept["reads"] = options.reads
     scratch = None if options.scratch is None else absolute_path(options.scratch)
     return {
         **problem.facts,
@@ -333,5 +337,5 @@ def resumed(
 def _with_stored_options(options: Options, stored: Mapping[str, Any]) -> Options:
     """Return ``options`` with those that a job keeps, from the ``stored`` options of its record."""
     stored = {"cpu_lanes": 0, **stored}  # records of formats 1 and 3 have no lanes for CPUs
-    kept = {name: stored[name] for name in (*JOB_OPTIONS, "scratch")}
+    kept = {name: stored[key] for key, name in JOB_OPTIONS.items()}
     return replace(options, reads=stored.get("reads", "auto"), skip=stored.get("skip") is True, **kept)

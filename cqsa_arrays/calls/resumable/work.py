@@ -49,7 +49,6 @@ POLL_S = 0.5
 # It also looks for lanes that others have abandoned. That opens and hashes the inputs, so the interval doubles each
 # time, up to this limit.
 MAX_WAIT_S = 60.0
-KEPT_OPTIONS = (*JOB_OPTIONS, "scratch")
 
 
 def run_durable_passes(passes: list[Job], share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
@@ -211,7 +210,7 @@ class _Worker:
     def _as_recorded(self, request: Request) -> Request:
         """Return ``request`` with the settings of the call: the plan of a pass must not depend on who begins it."""
         stored = self.record.request
-        kept = {name: stored["options"][name] for name in KEPT_OPTIONS}
+        kept = {name: stored["options"][key] for key, name in JOB_OPTIONS.items()}
         options = replace(request.options, **kept, check_inputs="full" if self._has_full_check else "sampled")
         return replace(request, memory=stored["memory"], options=options)
 
@@ -301,7 +300,7 @@ def _has_settings(record: PassesRecord) -> bool:
     """Whether the record has the settings from which workers begin a pass."""
     match record.request:
         case {"memory": _, "device": str(), "options": {"lanes": int()} as options}:
-            return options.keys() >= set(KEPT_OPTIONS)
+            return options.keys() >= JOB_OPTIONS.keys()
     return False
 
 

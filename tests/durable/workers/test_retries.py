@@ -42,7 +42,7 @@ def always(outcome):
 
 def begin(call=attend):
     with pytest.raises(cqsa.JobStopped):
-        call(options=cqsa.Options(durable=True, max_time_s=0))
+        call(options=cqsa.Options(durable=True, max_time=0))
 
 
 def test_a_job_whose_files_vanish_is_not_begun_for_ever(monkeypatch):

@@ -92,7 +92,7 @@ def test_parts_and_the_commit_are_within_the_time(here, monkeypatch, limit_s, pa
     q = np.ones((1, 700, 8), "float32")
     call = {"out": "out.h5", "device": "cpu"}
     monkeypatch.setattr("cqsa_arrays.calls.prepare.time", clock)
-    options = Options(chunks=7, durable=True, checkpoint_s=100.0, max_time_s=limit_s)
+    options = Options(chunks=7, durable=True, checkpoint=100.0, max_time=limit_s)
     with pytest.raises(cqsa.JobStopped, match="time limit reached"):
         cqsa.attention(q, q, q, **call, options=options)
     assert len(computed) == parts
@@ -103,7 +103,7 @@ def test_parts_and_the_commit_are_within_the_time(here, monkeypatch, limit_s, pa
 def test_a_limit_that_is_too_short_is_no_job_without_an_end(here) -> None:
     q = np.random.default_rng(0).standard_normal((1, 500, 8)).astype("float32")
     expected = cqsa.attention(q, q, q, device="cpu", options=Options(chunks=3))
-    options, found, runs = Options(chunks=3, durable=True, max_time_s=1e-6), None, 0
+    options, found, runs = Options(chunks=3, durable=True, max_time=1e-6), None, 0
     while found is None and runs < 100:
         runs += 1
         try:
@@ -181,7 +181,7 @@ def interrupted_in_python() -> int:
         q = np.ones((1, 40_000, 16), "float32")
         _interrupt_when_computing()
         try:
-            options = Options(durable=True, threads=1, checkpoint_s="1h")
+            options = Options(durable=True, threads=1, checkpoint="1h")
             cqsa.attention(q, q, q, out="out.h5", device="cpu", options=options)
         except KeyboardInterrupt as error:
             restored = signal.getsignal(signal.SIGINT) is signal.default_int_handler

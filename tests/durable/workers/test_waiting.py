@@ -28,7 +28,7 @@ def call(**options):
 def stopped_with(pattern):
     while not (paths := list(Path().glob(pattern))):
         with pytest.raises(cqsa.JobStopped):
-            call(max_time_s=1e-9)
+            call(max_time=1e-9)
     return paths[0]
 
 

@@ -98,7 +98,7 @@ def test_a_job_of_files(gpus, device, used, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(jobs, "WORTH_SHARING_S", 0)
     for name, array in zip("qkv", qkv(), strict=True):
         np.save(name, array)
-    files, options = [f"{name}.npy" for name in "qkv"], Options(durable=True, checkpoint_s=0)
+    files, options = [f"{name}.npy" for name in "qkv"], Options(durable=True, checkpoint=0)
     start_together(monkeypatch, len(used))
     found = cqsa.attention(*files, out="out.h5", device=device, options=options)
     assert set(gpus.peak_of) == used
@@ -189,7 +189,7 @@ def files(tmp_path, monkeypatch) -> list[str]:
 
 def begun(files: list[str], device: object, lanes: int) -> np.ndarray:
     """Begin a job of which nothing is computed; the result that it should have."""
-    options = Options(durable=True, lanes=lanes, max_time_s=0)
+    options = Options(durable=True, lanes=lanes, max_time=0)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*files, out="out.h5", device=device, options=options)
     return cqsa.attention(*files, out="alone.h5", device="cuda:0", options=Options(lanes=lanes))[...]
@@ -295,7 +295,7 @@ def test_a_gpu_and_a_processor_share_a_job(gpus, files, cover) -> None:
     found = []
     for order in (("cpu", None), (None, "cpu")):
         chunks = 7 if cover == "cqs" else None
-        options = Options(durable=True, lanes=3, cpu_lanes=1, cover=cover, chunks=chunks, max_time_s=0, overwrite=True)
+        options = Options(durable=True, lanes=3, cpu_lanes=1, cover=cover, chunks=chunks, max_time=0, overwrite=True)
         with pytest.raises(cqsa.JobStopped):
             cqsa.attention(*files, out="out.h5", device="cuda:0", options=options)
         with pytest.raises(cqsa.ArgumentError, match="lane: found 2; expected a number from 0 to 1"):

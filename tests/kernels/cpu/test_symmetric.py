@@ -123,7 +123,7 @@ def test_only_plans_that_are_right_and_gain_are_symmetric():
 
 
 def job(keys="x", out="out.h5", score=GAUSSIAN, **options):
-    options = cqsa.Options(durable=True, checkpoint_s=0, threads=2, **options)
+    options = cqsa.Options(durable=True, checkpoint=0, threads=2, **options)
     return cqsa.attention("in.h5:/x", f"in.h5:/{keys}", "in.h5:/v", score=score, out=out, options=options)
 
 

@@ -43,7 +43,7 @@ def test_a_job_goes_on_and_is_verified(saved) -> None:
     q, k = (saved(normal((2, 700, 16), seed=seed), name) for seed, name in enumerate(("q", "k")))
     file = Path(q.partition(":")[0])
     os.utime(file, (0, 0))  # or the change below could fall into the same tick of the file system's clock
-    options = cqsa.Options(durable=True, lanes=2, chunks=7, max_time_s=1e-6)
+    options = cqsa.Options(durable=True, lanes=2, chunks=7, max_time=1e-6)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(q, k, k, out="out.h5", options=options)
     cqsa.resume("out.h5")
@@ -253,7 +253,7 @@ def test_jobs_write_them_as_they_write_hdf5_files(out, tmp_path, monkeypatch) ->
     options = {"durable": True, "chunks": 7, "lanes": 2}
     whole = cqsa.attention(**call, out="whole.h5", options=cqsa.Options(**options))
     with pytest.raises(cqsa.JobStopped):
-        cqsa.attention(**call, out=out, options=cqsa.Options(**options, max_time_s=1e-6))
+        cqsa.attention(**call, out=out, options=cqsa.Options(**options, max_time=1e-6))
     assert not Path(out).exists()
     assert np.array_equal(cqsa.resume(out), whole)
     written = Path(out).stat().st_mtime_ns
@@ -267,7 +267,7 @@ def test_jobs_write_them_as_they_write_hdf5_files(out, tmp_path, monkeypatch) ->
 def test_an_unfinished_output_of_another_job_is_refused(out, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     np.save("x.npy", normal((2, 700, 16)))
-    options = cqsa.Options(durable=True, chunks=7, max_time_s=1e-6)
+    options = cqsa.Options(durable=True, chunks=7, max_time=1e-6)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention("x.npy", "x.npy", "x.npy", out=out, options=options)
     [part] = tmp_path.glob(f"{out}.job/*/output")

@@ -87,7 +87,7 @@ def test_the_output_records_the_input_that_was_read(route, storage):
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_job_is_resumed(route, monkeypatch):
     write_data()
-    options = cqsa.Options(durable=True, checkpoint_s=0, threads=1)
+    options = cqsa.Options(durable=True, checkpoint=0, threads=1)
     with h5py.File("master.h5") as file:
         stop_job(monkeypatch, lambda: cqsa.attention("x.npy", "x.npy", file[route], out="out.h5", options=options))
     assert_close(cqsa.resume("out.h5"), reference(VALUES))

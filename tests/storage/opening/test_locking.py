@@ -191,7 +191,7 @@ def test_an_unfinished_job_remembers(inputs, capsys, said_by):
     opened = cqsa.open(inputs, locking=False)
     q, k, v = named(inputs) if said_by == "option" else (opened.q, opened.k, opened.v)
     locking = False if said_by == "option" else None
-    options = Options(durable=True, locking=locking, checkpoint_s=0, cover="cqs", chunks=7, threads=1)
+    options = Options(durable=True, locking=locking, checkpoint=0, cover="cqs", chunks=7, threads=1)
     with locked(inputs):
         with prepared(Request(q=q, k=k, v=v, out="out.h5", options=options)) as job, pytest.raises(JobStopped):
             run_share(job, Share(), StopSoon())

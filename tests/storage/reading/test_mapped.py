@@ -129,7 +129,7 @@ def test_a_job_maps_by_default_and_survives_a_truncated_input(monkeypatch):
     options = cqsa.Options(durable=True, chunks=7)
     expected = cqsa.attention(*INPUTS, out="whole.h5", device="cpu", options=options)
     with pytest.raises(cqsa.JobStopped):
-        cqsa.attention(*INPUTS, out="out.h5", device="cpu", options=replace(options, max_time_s=1e-9))
+        cqsa.attention(*INPUTS, out="out.h5", device="cpu", options=replace(options, max_time=1e-9))
     committed, copy = cqsa.status("out.h5").done_pairs, linux_maps._copy
     with monkeypatch.context() as patch:
         patch.setattr(linux_maps, "_copy", lambda *arguments: os.truncate("in.h5", 0) or copy(*arguments))

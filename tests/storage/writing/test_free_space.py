@@ -80,7 +80,7 @@ def test_a_call_of_several_passes_is_refused_before_its_first_pass(disk, name, c
 
 def test_a_resumed_call_needs_no_room_for_what_it_has_reserved(disk):
     np.save("x.npy", X)
-    options = cqsa.Options(durable=True, chunks=3, max_time_s=1e-9)
+    options = cqsa.Options(durable=True, chunks=3, max_time=1e-9)
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*["x.npy"] * 3, out="small/out.h5", options=options, **CALL)
     disk.free_bytes["small"] = 1000
@@ -143,7 +143,7 @@ def test_a_resumed_job_compares_again_before_it_reserves_states(disk):
     options = cqsa.Options(cover="cqs", chunks=3, lanes=3, scratch="small", durable=True)
     np.save("x.npy", X)
     with pytest.raises(cqsa.JobStopped):
-        cqsa.attention(*["x.npy"] * 3, out="out.h5", options=replace(options, max_time_s=1e-9))
+        cqsa.attention(*["x.npy"] * 3, out="out.h5", options=replace(options, max_time=1e-9))
     disk.free_bytes["small"] = 1000
     disk.reserved.clear()
     with pytest.raises(cqsa.StorageError, match="scratch: cannot reserve"):

@@ -24,7 +24,7 @@ MAX_KILLS = 8
 def survived_kills(name, lanes, rng):
     """Compute the call ``name`` in the empty working directory, check it, and return the number of kills."""
     chunks = 3 if Q in CALLS[name][1] else None
-    options = cqsa.Options(durable=True, threads=1, lanes=lanes, chunks=chunks, checkpoint_s=0)
+    options = cqsa.Options(durable=True, threads=1, lanes=lanes, chunks=chunks, checkpoint=0)
 
     def worker(fault=lambda: None):
         def work():

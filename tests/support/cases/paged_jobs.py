@@ -26,5 +26,5 @@ def write_inputs(name):
 
 def call(function, name, memory, host_memory):
     inputs, mask = JOBS[name]
-    options = cqsa.Options(durable=True, checkpoint_s=0, threads=THREADS, host_memory=host_memory)
+    options = cqsa.Options(durable=True, checkpoint=0, threads=THREADS, host_memory=host_memory)
     return function(*inputs, mask=mask, device="cuda:0", out="out.h5", memory=memory, options=options)

@@ -62,7 +62,7 @@ def call(function, name, device, memory, out="out.h5", host_memory=None):
         arguments = {"mask": column()}
     else:
         arguments = {"mask": cqsa.segments("ids.npy")}
-    options = cqsa.Options(durable=True, checkpoint_s=0, threads=1, host_memory=host_memory)
+    options = cqsa.Options(durable=True, checkpoint=0, threads=1, host_memory=host_memory)
     return function("q.npy", "x.npy", "x.npy", device=device, out=out, memory=memory, options=options, **arguments)
 
 

@@ -60,7 +60,7 @@ def test_a_job_resumes_in_a_folder_that_refuses_hard_links(name, out, code, refu
 
     usual = os.link
     monkeypatch.setattr(os, "link", link)
-    call = partial(CALLS[name], out=out, options=cqsa.Options(durable=True, cover="cqs", chunks=7, checkpoint_s=0))
+    call = partial(CALLS[name], out=out, options=cqsa.Options(durable=True, cover="cqs", chunks=7, checkpoint=0))
     stop_at_commit(monkeypatch, 2)
     with pytest.raises(cqsa.JobStopped):
         call()

@@ -55,7 +55,7 @@ def folder_of_length(tmp_path_factory):
 
 
 def options(durable, **more):
-    return cqsa.Options(durable=durable, lanes=3, chunks=3, checkpoint_s=0, **more) if durable else cqsa.Options(**more)
+    return cqsa.Options(durable=durable, lanes=3, chunks=3, checkpoint=0, **more) if durable else cqsa.Options(**more)
 
 
 @pytest.mark.parametrize("name", ["out.npy", "out.h5", "out.zarr"])
@@ -92,7 +92,7 @@ def test_a_job_that_has_begun_goes_on_if_its_names_fit(folder_of_length, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr("cqsa_arrays.durable.records.folder.check_path_length", lambda *arguments: None)
         with pytest.raises(cqsa.JobStopped):
-            CALLS["one pass"](out=out, options=options(durable=True, max_time_s=0))
+            CALLS["one pass"](out=out, options=options(durable=True, max_time=0))
     LimitedSystem(monkeypatch)
     result = CALLS["one pass"](out=out, options=options(durable=True))
     np.testing.assert_allclose(result[...], CALLS["one pass"](), atol=1e-5)
@@ -101,7 +101,7 @@ def test_a_job_that_has_begun_goes_on_if_its_names_fit(folder_of_length, monkeyp
 def test_a_job_of_one_lane_works_up_to_200_characters(folder_of_length, monkeypatch):
     folder = folder_of_length(192)
     LimitedSystem(monkeypatch)
-    CALLS["one pass"](out=os.path.join(folder, "out.npy"), options=cqsa.Options(durable=True, chunks=3, checkpoint_s=0))
+    CALLS["one pass"](out=os.path.join(folder, "out.npy"), options=cqsa.Options(durable=True, chunks=3, checkpoint=0))
     assert os.listdir(folder) == ["out.npy"]
 
 
