@@ -7,18 +7,16 @@ damaged or of another version therefore counts as missing, and is replaced.
 from __future__ import annotations
 
 import hashlib
-import logging
 import os
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
 
 from .platforms import host
+from .warn_once import warn_once
 
-logger = logging.getLogger("cqsa_arrays")
 _DIGEST_BYTES = hashlib.sha256().digest_size
 
 
@@ -63,7 +61,10 @@ class CodeFile:
             else:
                 return True
         if self.variable:
-            _warn(self.variable, reason)
+            warn_once(
+                "compiled code cannot be cached on disk (%s): each process compiles it again. Set %s to a writable"
+                " directory.", reason, self.variable, case=f"{self.variable} {reason}",
+            )  # fmt: skip
         return False
 
     def _digest(self, code: bytes) -> bytes:
@@ -87,11 +88,3 @@ def write_atomically(path: Path, content: bytes) -> None:
         with suppress(OSError):
             temporary.unlink()
         raise
-
-
-@lru_cache  # logs each message once per process
-def _warn(variable: str, reason: str) -> None:
-    logger.warning(
-        "compiled code cannot be cached on disk (%s): each process compiles it again. Set %s to a writable directory.",
-        reason, variable,
-    )  # fmt: skip

@@ -23,12 +23,12 @@ from .errors import ArgumentError
 from .lazy_loading import once
 from .machine_code import COMPILING_BYTES, code_file, in_compiler_thread
 from .maps import allocate
+from .warn_once import warn_once
 
 logger = logging.getLogger("cqsa_arrays")
 _NO_CACHE = "each process compiles the kernels again"
 # Errors from an interface that was removed, or whose arguments or results have changed.
 _CHANGE_ERRORS = (ImportError, AttributeError, TypeError, ValueError, LookupError, numba.NumbaError)
-_warned: set[str] = set()
 
 
 @contextmanager
@@ -41,12 +41,10 @@ def private_interface(consequence: str) -> Iterator[None]:
 
 
 def _warn_of_change(error: Exception, consequence: str) -> None:
-    if consequence not in _warned:
-        _warned.add(consequence)
-        logger.warning(
-            "Numba %s has changed an interface (%.200r): %s. Results are the same. Upgrade cqsa_arrays, or install an"
-            " older Numba.", numba.__version__, error, consequence,
-        )  # fmt: skip
+    warn_once(
+        "Numba %s has changed an interface (%.200r): %s. Results are the same. Upgrade cqsa_arrays, or install an"
+        " older Numba.", numba.__version__, error, consequence, case=consequence,
+    )  # fmt: skip
 
 
 def cached_on_disk(function: Any) -> Any:

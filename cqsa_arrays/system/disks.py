@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import shutil
 from contextlib import suppress
 from pathlib import PurePath
 
 from .platforms import host
-
-logger = logging.getLogger("cqsa_arrays")
+from .warn_once import warn_once
 
 # A file system that is not listed may be shared between machines. It may cache names, and its locks can hang or be
 # invisible to other machines.
@@ -25,9 +23,6 @@ SEPARATORS = os.sep + (os.altsep or "")
 NO_ROOM_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # Object stores refuse to rename a folder with any of these errors. gcsfuse means "too many objects" by EMFILE.
 _NO_FOLDER_RENAMES = (*host.UNSUPPORTED_ERRNOS, errno.EPERM, errno.EXDEV, errno.EMFILE)
-
-# The texts that ``warn_once`` has logged in this process.
-_warned: set[str] = set()
 
 
 def is_local(path: str) -> bool:
@@ -102,13 +97,6 @@ def sync_directory(path: str) -> None:
             raise
         text = "the disk of %s cannot sync folders, so a power loss may undo recent commits, or the name of an output"
         warn_once(text, absolute_path(path))
-
-
-def warn_once(text: str, path: str) -> None:
-    """Log that the disk of ``path`` lacks a call, unless this process has logged that ``text`` for any path."""
-    if text not in _warned:
-        _warned.add(text)
-        logger.warning(text, path)
 
 
 def rename_folder(source: str, target: str) -> None:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
-from functools import cache, wraps
+from functools import wraps
 from time import monotonic
 from typing import ParamSpec, TypeVar
 
 from .library_internals import holds_h5py_lock
-
-logger = logging.getLogger("cqsa_arrays")
+from .warn_once import warn_once
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -57,12 +55,7 @@ def note_lost_threads() -> None:
 
 def _warn_if_slow() -> None:
     if _call.began is not None and _call.has_lost_threads and monotonic() - _call.began > QUIET_S:
-        _warn_once()
-
-
-@cache
-def _warn_once() -> None:
-    logger.warning(
-        "this call does some of its work on one thread, because h5py holds its lock inside visititems and in loops over"
-        " items() or values(). To use all threads, collect the datasets first, as in list(file.items())"
-    )
+        warn_once(
+            "this call does some of its work on one thread, because h5py holds its lock inside visititems and in loops"
+            " over items() or values(). To use all threads, collect the datasets first, as in list(file.items())"
+        )

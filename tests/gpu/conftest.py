@@ -19,6 +19,7 @@ from cqsa_arrays.kernels.cuda import failures
 from cqsa_arrays.system import devices
 from cqsa_arrays.system.codefiles import CodeFile
 from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
+from cqsa_arrays.system.warn_once import forget_warnings
 
 
 def pytest_terminal_summary(terminalreporter) -> None:
@@ -81,11 +82,11 @@ def no_kernel_fails(request, monkeypatch, tmp_path_factory):
     file = CodeFile([tmp_path_factory.mktemp("failures")], "failures", b"", "")
     monkeypatch.setattr(failures, "failures_file", lambda: file)
     monkeypatch.setattr(failures, "_UNSAVED", {})
-    failures._warn_once.cache_clear()
+    forget_warnings()
     yield
     if "sabotage" not in request.fixturenames:
         assert file.load() is None, file.load()
-        assert not failures._warn_once.cache_info().currsize, "a kernel was replaced: see the logged warning"
+        assert not failures.has_used_substitute(), "a kernel was replaced: see the logged warning"
 
 
 @pytest.fixture(autouse=True)

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from support.systems import needs_posix, require_posix
 
-from cqsa_arrays.system import codefiles
 from cqsa_arrays.system.codefiles import CodeFile, home_folder
+from cqsa_arrays.system.warn_once import forget_warnings
 
 CODE = bytes(range(256)) * 20
 
 
 @pytest.fixture
 def file(tmp_path) -> CodeFile:
-    codefiles._warn.cache_clear()
+    forget_warnings()
     return CodeFile([tmp_path / "first" / "cache", tmp_path / "second"], "kernel.code", b"source 1", "SOME_DIR")
 
 

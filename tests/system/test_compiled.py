@@ -22,6 +22,7 @@ from cqsa_arrays.system.compiled import entry_point
 from cqsa_arrays.system.errors import ArgumentError
 from cqsa_arrays.system.lazy_loading import once
 from cqsa_arrays.system.units import parse_bytes
+from cqsa_arrays.system.warn_once import forget_warnings
 
 TINY = """
 import numba as nb
@@ -58,8 +59,7 @@ def process(tmp_path, monkeypatch, caplog) -> Process:
     caplog.set_level(logging.INFO, "cqsa_arrays")
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr(compiled, "_warned", set())
-    codefiles._warn.cache_clear()
+    forget_warnings()
     return Process(tmp_path)
 
 
@@ -168,9 +168,9 @@ def test_one_module_has_the_private_interfaces_of_numba() -> None:
     assert [path for path in sources if private.search(path.read_text())] == [Path(compiled.__file__)]
 
 
-def test_the_installed_numba_needs_no_fallback(process) -> None:
+def test_the_installed_numba_needs_no_fallback(process, caplog) -> None:
     assert [process.call(), process.call()] == [(42, False), (42, True)]
-    assert not compiled._warned
+    assert "has changed an interface" not in caplog.text
     assert llvm_target.target() == cpu_target.target_context.codegen().magic_tuple()
 
 

@@ -15,8 +15,8 @@ from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options, StorageError
-from cqsa_arrays.system import disks
 from cqsa_arrays.system.platforms import host
+from cqsa_arrays.system.warn_once import forget_warnings
 
 pytestmark = needs_posix("these calls")
 
@@ -32,7 +32,7 @@ reserves = pytest.mark.skipif(host.NAME != "linux", reason="only Linux reserves 
 @pytest.fixture(autouse=True)
 def new_process(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(disks, "_warned", set())
+    forget_warnings()
     np.save("x.npy", X)
 
 

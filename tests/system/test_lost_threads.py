@@ -12,6 +12,7 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.system import lost_threads
 from cqsa_arrays.system.library_internals import h5py_lock
+from cqsa_arrays.system.warn_once import forget_warnings
 from cqsa_arrays.system.workers import Pool
 
 X = np.random.default_rng(0).standard_normal((40, 4))
@@ -21,7 +22,7 @@ X = np.random.default_rng(0).standard_normal((40, 4))
 def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0)
     monkeypatch.setattr(lost_threads, "monotonic", lambda: clock.now)
-    lost_threads._warn_once.cache_clear()
+    forget_warnings()
     return clock
 
 

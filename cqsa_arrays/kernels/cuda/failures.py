@@ -11,11 +11,9 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from functools import lru_cache
 
 from ...system.codefiles import CodeFile
 from ...system.cupy_internals import gpu_uuid, is_cublas_without_memory, is_kernel_fault, nvrtc_version
@@ -23,13 +21,14 @@ from ...system.devices import describe_gpu
 from ...system.errors import GpuKernelError
 from ...system.gpu_health import driver_version
 from ...system.gpu_scope import USE_THE_CPU
+from ...system.warn_once import has_warned, warn_once
 from ...version import __version__
 from .cache import cache_file
 
-logger = logging.getLogger("cqsa_arrays")
 REPORT = "Please report this with the output of cqsa doctor --check --json."
 # Every warning of a substitute has these words.
 COMPUTES_INSTEAD = "computes instead, which may be several times slower"
+_SUBSTITUTE_WARNING = f"%s. %s {COMPUTES_INSTEAD}. %s"
 LIFETIME_DAYS = 7
 _DAY_S = 24 * 3600
 
@@ -121,17 +120,12 @@ def retry_advice() -> str:
 
 def warn_of_substitute(failure: GpuKernelError, substitute: str) -> None:
     """Log, once in a process, that ``substitute`` is used in place of a kernel that has failed."""
-    _warn_once(f"{failure.cause}. {substitute} {COMPUTES_INSTEAD}. {failure.advice}")
+    warn_once(_SUBSTITUTE_WARNING, failure.cause, substitute, failure.advice, case=f"{failure.cause} {substitute}")
 
 
 def has_used_substitute() -> bool:
     """Whether this process has warned of a substitute. The record of failures lacks those of the installation."""
-    return _warn_once.cache_info().currsize > 0
-
-
-@lru_cache
-def _warn_once(message: str) -> None:
-    logger.warning("%s", message)
+    return has_warned(_SUBSTITUTE_WARNING)
 
 
 def failures_file() -> CodeFile:

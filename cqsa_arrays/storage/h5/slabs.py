@@ -13,10 +13,10 @@ from h5py import h5d, h5s
 
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
-from ...system.disks import warn_once
 from ...system.errors import StorageError
 from ...system.library_internals import h5py_lock
 from ...system.platforms import host
+from ...system.warn_once import warn_once
 from ...system.wording import Choice, Phrase
 from ..boxes.tiles import Box, intersection, key_of, moved, shape_of, split, within
 from ..flat import raw

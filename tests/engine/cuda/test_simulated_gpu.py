@@ -32,7 +32,7 @@ from cqsa_arrays.operations.attention.reduction import Statistics
 from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import OutputFile
-from cqsa_arrays.system import codefiles
+from cqsa_arrays.system.warn_once import forget_warnings
 
 TOLERANCE = {"float16": 6e-4, "float32": 1e-6, "float64": 1e-13}
 by_cover = pytest.mark.parametrize("cover", ["cqs", "rectangular"])
@@ -579,7 +579,7 @@ def test_machine_code_is_compiled_once_and_kept_whole() -> None:
 @pytest.mark.parametrize("name", ["CUPY_CACHE_DIR", "HOME"])
 def test_machine_code_that_cannot_be_kept_is_compiled_for_this_time(name, monkeypatch, tmp_path, caplog) -> None:
     """In a container without writable directories, or without a home."""
-    codefiles._warn.cache_clear()
+    forget_warnings()
     with simulated_gpu(0):
         from cupy.cuda import nvrtc
 
