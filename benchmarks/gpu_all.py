@@ -47,7 +47,7 @@ from report import ROOT, commit, machine
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.failures import COMPUTES_INSTEAD, describe_machine, failures_on
-from cqsa_arrays.system.codefiles import write_atomically
+from cqsa_arrays.system.atomic_files import write_atomically
 from cqsa_arrays.system.devices import gpus, resolve_device
 
 PASSED, FAILED, CUT_OFF = "passed", "failed", "cut off"

@@ -15,7 +15,7 @@ from ..calls.resumable.control import status
 from ..durable import stored_request
 from ..durable.records.call_record import unfinished_passes
 from ..storage import target_of
-from ..system.codefiles import write_atomically
+from ..system.atomic_files import write_atomically
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line
 from ..system.limits import processors

@@ -11,6 +11,7 @@ from ..engine.missing_rows import BlankingSink, MissingRows
 from ..engine.nan_sink import NotingSink
 from ..planner import Plan
 from ..storage import OutputFile, RawFile, Sink
+from ..system.atomic_files import refresh_names
 from ..system.errors import StorageError
 from .ending import require_active
 from .records.committed import CommittedOutput
@@ -18,7 +19,6 @@ from .records.folder import JobPaths, Listing, list_files
 from .records.job_record import JobRecord
 from .records.journal import Journal, PagedFile
 from .records.lane_record import LaneRecord
-from .records.record_file import refresh_names
 from .setup import Setup
 from .workers.claims import Worker, read_claim
 from .workers.stop import Stop

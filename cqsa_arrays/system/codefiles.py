@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import os
-import secrets
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from .platforms import host
+from .atomic_files import write_atomically
 from .warn_once import warn_once
 
 _DIGEST_BYTES = hashlib.sha256().digest_size
@@ -75,16 +73,3 @@ def home_folder(path: str) -> list[Path]:
     """Expand ``path``, which begins with "~". The list is empty if the home directory is unknown."""
     expanded = os.path.expanduser(path)
     return [Path(expanded)] if os.path.isabs(expanded) else []
-
-
-def write_atomically(path: Path, content: bytes) -> None:
-    """Write ``content`` to ``path`` atomically, with the default permissions of the process."""
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-    try:
-        with temporary.open("xb") as file:
-            file.write(content)
-        host.replace(str(temporary), str(path))
-    except BaseException:
-        with suppress(OSError):
-            temporary.unlink()
-        raise

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from .codefiles import write_atomically
+from .atomic_files import write_atomically
 from .platforms import host
 
 logger = logging.getLogger("cqsa_arrays")

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, files
 from pathlib import Path
 
-from cqsa_arrays.system.codefiles import write_atomically
+from cqsa_arrays.system.atomic_files import write_atomically
 
 CACHE = Path(__file__).parent / "__pycache__" / "nvrtc"
 PACKAGES = ("nvidia-cuda-nvrtc", "nvidia-cuda-nvrtc-cu12")

@@ -14,11 +14,11 @@ from ...storage import JOB_SUFFIX, describe
 from ...storage.writing.partfile import PASSES_SUFFIX
 from ...storage.writing.path_limit import check_path_length
 from ...storage.zarr.output import LINKS, NEW_STORE, REPLACED_STORE
+from ...system.atomic_files import refresh_names
 from ...system.disks import remove_if_present
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
 from ...system.wording import Call, Phrase
-from .record_file import refresh_names
 
 # How often files are read again if another process changes them meanwhile.
 MAX_RETRIES = 100

@@ -19,9 +19,10 @@ from deflate import crc32
 
 from ...storage import RawFile
 from ...system.arithmetic import round_up
+from ...system.atomic_files import create_unique
 from ...system.errors import OR_START_OVER, StorageError, as_storage_error
 from ...system.platforms import host
-from .record_file import create_unique, damaged
+from .record_file import damaged
 
 PAGE = 4096
 # Position, size in bytes, stride, count (0: the bytes are in the output, not in the journal) and CRC-32; see Entry.

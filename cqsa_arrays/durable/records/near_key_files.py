@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import secrets
 from contextlib import suppress
 from functools import partial
 
 from ...planner import Plan
 from ...skipping.findings import file_checksum
 from ...skipping.verdict import VERSION, WINDOW
-from ...system.disks import remove_if_present
+from ...system.atomic_files import new_file
 from ...system.errors import OR_START_OVER, StorageError
 from ...system.platforms import host
 from ..workers.attempt import newest_checkpoint_now
 from .folder import JobFolder, JobPaths, list_files
 from .job_record import JobRecord
-from .record_file import create_unique
 
 
 def store_findings(paths: JobPaths, plan: Plan) -> None:
@@ -26,15 +24,8 @@ def store_findings(paths: JobPaths, plan: Plan) -> None:
     verdict = plan.problem.skipping
     if verdict is None or verdict.findings is None or _is_intact(paths, verdict.checksum):
         return
-    temporary = f"{paths.findings}.new-{secrets.token_hex(4)}"
-    try:
-        with open(create_unique(temporary), "wb") as file:
-            verdict.findings.write(file)
-            file.flush()
-            host.sync_file(file.fileno())
-        host.replace(temporary, paths.findings)
-    finally:
-        remove_if_present(temporary)
+    with new_file(paths.findings, sync=True) as descriptor, open(descriptor, "wb", closefd=False) as file:
+        verdict.findings.write(file)
 
 
 def begins_afresh(folder: JobFolder, job: JobRecord) -> bool:

@@ -11,16 +11,16 @@ import hashlib
 import json
 import os
 import re
-import secrets
 import zlib
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from ...system.atomic_files import new_file, refresh_names, write_atomically
 from ...system.disks import can_name_a_file, write_all
 from ...system.errors import OR_START_OVER, START_OVER, StorageError
 from ...system.platforms import host
@@ -51,38 +51,27 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
 
     Call ``sync_directory`` to make the name durable, too. Raises OSError.
     """
-    with _temporary_record(path, facts) as (temporary, data):
-        try:
-            host.replace(temporary, path)
-        except FileNotFoundError:
-            with open(path, "rb", opener=host.open_file) as file:
-                if file.read() != data:  # else the call succeeded, but its reply was lost
-                    raise
+    write_atomically(path, _record_bytes(facts), sync=True)
 
 
 def write_record_once(path: str, facts: Mapping[str, Any]) -> bool:
     """Create the record ``path`` as ``write_record`` does, unless it exists; return whether this call created it."""
-    with _temporary_record(path, facts) as (temporary, _):
-        return link_once(temporary, path)
-
-
-@contextmanager
-def _temporary_record(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]:
-    """Write a record to a temporary file, which is removed at the end; yield its path and its content."""
-    text = json.dumps({"format": _format_of(facts), **facts}, separators=(",", ":"), default=np.generic.item)
-    data = f"{text}\n{zlib.crc32(text.encode()):08x}\n".encode()
-    temporary = f"{path}.new-{secrets.token_hex(4)}"
     try:
-        descriptor = create_unique(temporary)
-        try:
-            write_all(descriptor, data)
-            host.sync_file(descriptor)
-        finally:
-            os.close(descriptor)
-        yield temporary, data
-    finally:
-        with suppress(OSError):
-            host.remove(temporary)
+        with new_file(path, sync=True, publish=_link) as descriptor:
+            write_all(descriptor, _record_bytes(facts))
+    except FileExistsError:
+        return False
+    return True
+
+
+def _link(temporary: str, path: str) -> None:
+    if not link_once(temporary, path):
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+
+
+def _record_bytes(facts: Mapping[str, Any]) -> bytes:
+    text = json.dumps({"format": _format_of(facts), **facts}, separators=(",", ":"), default=np.generic.item)
+    return f"{text}\n{zlib.crc32(text.encode()):08x}\n".encode()
 
 
 def _format_of(facts: Mapping[str, Any]) -> int:
@@ -90,16 +79,6 @@ def _format_of(facts: Mapping[str, Any]) -> int:
     records = [record for record in inputs.values() if isinstance(record, dict)] if isinstance(inputs, dict) else []
     has_new_form = any(record.keys() & {"parts", "virtual", "transposed"} for record in records)
     return PARTS_FORMAT if has_new_form else FORMAT
-
-
-def create_unique(path: str, allowed_bits: int = 0o777) -> int:
-    """Create a file whose name no other process uses, and return its descriptor."""
-    try:
-        return host.open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666 & allowed_bits)
-    except FileExistsError:
-        if os.stat(path).st_size:
-            raise
-        return host.open_file(path, os.O_RDWR)  # the call succeeded, but its reply was lost
 
 
 def read_record(path: str) -> Fields:
@@ -177,19 +156,6 @@ def link_once(source: str, target: str, instead: Callable[[str, str], None] | No
         except FileExistsError:  # another process was first: on Windows, a rename may report that
             return False
     return True
-
-
-def refresh_names(directory: str) -> None:
-    """Make this machine see the names that others have created in ``directory``.
-
-    A client of a network file system caches listings and missing names until it learns that the directory has
-    changed. Setting the time of the directory tells it so. Raises OSError if the disk does not answer.
-    """
-    try:
-        os.utime(directory or ".")
-    except (OSError, ValueError) as error:
-        if getattr(error, "errno", None) in (errno.EIO, errno.ETIMEDOUT):  # ignore a missing or read-only directory
-            raise
 
 
 def exists_now(path: str) -> bool:

@@ -12,13 +12,13 @@ from ...engine.schedule import Schedule
 from ...engine.statefile import StateFile, by_rows
 from ...planner import Plan, state_rows
 from ...storage import RawFile, reserve
+from ...system.atomic_files import create_unique
 from ...system.disks import NO_ROOM_ERRNOS, remove_if_present, require_free_space
 from ...system.errors import OR_START_OVER, START_OVER, StorageError
 from ...system.units import format_bytes
 from ...system.wording import Choice
 from ..workers.claims import read_claim
 from .folder import ATTEMPT, STATES, JobPaths
-from .record_file import create_unique
 
 
 def require_space(directory: str, plan: Plan, other_bytes: int = 0) -> None:

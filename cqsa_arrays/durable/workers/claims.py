@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import NamedTuple, Self
 
+from ...system.atomic_files import write_atomically
 from ...system.errors import StorageError, thread_error
 from ...system.platforms import host
 from ..records.folder import NAME, WORKER, JobFolder, Listing
@@ -200,25 +201,22 @@ class Worker:
 
     def make_file(self) -> None:
         """Create this worker's file. Raises OSError."""
-        temporary = f"{self.path}.new-{self.name}"
         self._mount = os.stat(self.folder.path).st_dev
-        self.write(temporary, os.O_CREAT)
-        try:
-            # A process killed before this leaves no file that looks like a live worker.
-            host.rename(temporary, self.path)
-        except FileNotFoundError:
-            if not os.path.exists(self.path):  # else the rename succeeded, but its reply was lost
-                raise
+        # A process that is killed meanwhile leaves no file that looks like a live worker.
+        write_atomically(self.path, self._content(), sync=True)
+
+    def _content(self) -> bytes:
+        facts = {"name": self.name, **asdict(self._process), "mount": self._mount, "beats": f"{self._beats:012}"}
+        return json.dumps(facts).encode()
 
     def write(self, path: str, flags: int) -> None:
         """Write this worker's file or a claim. ``flags`` are those that create the file, or 0 for a heartbeat.
 
         The text always has the same length. The file is closed each time, which makes a network file system send it.
         """
-        facts = {"name": self.name, **asdict(self._process), "mount": self._mount, "beats": f"{self._beats:012}"}
         descriptor = host.open_file(path, os.O_WRONLY | flags, 0o666)
         try:
-            os.write(descriptor, json.dumps(facts).encode())
+            os.write(descriptor, self._content())
             if flags:  # after a power loss, others would have to wait STALE_S for a claim that names no worker
                 host.sync_file(descriptor)
         finally:

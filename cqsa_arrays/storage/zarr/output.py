@@ -10,7 +10,6 @@ import errno
 import json
 import math
 import os
-import secrets
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -21,6 +20,7 @@ from typing import Any
 
 import numpy as np
 
+from ...system.atomic_files import new_file
 from ...system.disks import absolute_path, has_free_space, rename_folder, sync_directory
 from ...system.errors import ArgumentError
 from ...system.platforms import host
@@ -336,20 +336,11 @@ def _write_json(path: str, content: Mapping[str, object], staging: str) -> None:
 @contextmanager
 def _new_file(path: str, staging: str) -> Iterator[RawFile]:
     """Yield a temporary file outside the store, then sync it and rename it to ``path``."""
-    temporary = os.path.join(staging, f"chunk.new-{secrets.token_hex(4)}")
-    descriptor = host.open_file(temporary, os.O_RDWR | os.O_CREAT, 0o666)
-    try:
-        with closing(RawFile.of_descriptor(descriptor, path)) as file:
-            yield file
-            file.sync()
-        try:
-            host.replace(temporary, path)
-        except FileNotFoundError:  # on a network file system, the rename may have succeeded
-            os.utime(os.path.dirname(path))  # makes the client forget that the name was missing
-            os.stat(path)
-    finally:
-        with suppress(OSError):
-            host.remove(temporary)
+    with (
+        new_file(path, sync=True, stem=os.path.join(staging, "chunk")) as descriptor,
+        closing(RawFile.of_descriptor(os.dup(descriptor), path)) as file,
+    ):
+        yield file
 
 
 def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
