@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...system.errors import CqsaError
+from ...system.text import as_text
 from ..metadata.times import NOT_A_TIME, counts_time
 from .valid_range import Limit
 
@@ -122,7 +123,7 @@ def plain_value(attribute: Any) -> Any:
     """Return the value of an attribute as netCDF's library does. HDF5 may hold a text as bytes, or in an array."""
     if isinstance(attribute, np.ndarray) and attribute.size == 1:
         attribute = attribute.flat[0]
-    return attribute.decode(errors="replace") if isinstance(attribute, bytes) else attribute
+    return as_text(attribute)
 
 
 def block_elements(dtype: np.dtype, chunks: Sequence[int] | None) -> int:

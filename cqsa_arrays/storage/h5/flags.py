@@ -8,6 +8,7 @@ from __future__ import annotations
 import numpy as np
 from h5py import h5t
 
+from ...system.text import as_text
 from ..dtypes import INTEGERS
 
 _BIT_FIELD_BYTES = (1, 2, 4, 8)
@@ -28,7 +29,7 @@ def members_of(enum: h5t.TypeEnumID) -> dict[int, str]:
     """Return the name of each value."""
     members = {}
     for index in range(enum.get_nmembers()):
-        members[enum.get_member_value(index)] = enum.get_member_name(index).decode(errors="replace")
+        members[enum.get_member_value(index)] = as_text(enum.get_member_name(index))
     return members
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...system.errors import ArgumentError
+from ...system.text import as_text
 from ..libraries.dataset_names import name_in_file
 
 DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
@@ -14,8 +15,7 @@ NAMESAKE_PREFIX = "_nc4_non_coord_"
 
 def is_placeholder(dataset: Any) -> bool:
     """Whether the h5py ``dataset`` only stands for a dimension. HDF5 reads its elements as zeros."""
-    name = dataset.attrs.get("NAME")
-    text = name.decode(errors="replace") if isinstance(name, bytes) else name
+    text = as_text(dataset.attrs.get("NAME"))
     return isinstance(text, str) and text.startswith(DIMENSION_MARK)
 
 

@@ -14,6 +14,7 @@ import numpy as np
 
 from ...scoring.meanings import Dates
 from ...system.errors import ArgumentError
+from ...system.text import as_text
 from .times import SECOND_NS, time_unit
 from .unit_names import CALENDAR, Measure, measure_of, split_origin
 
@@ -92,8 +93,7 @@ def is_ratio(unit: object) -> bool:
 
 
 def _text(unit: object) -> str:
-    text = unit.decode(errors="replace") if isinstance(unit, bytes) else str(unit)
-    return " ".join(text.split())
+    return " ".join(str(as_text(unit)).split())
 
 
 def _shown(unit: object) -> str:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...system.errors import ArgumentError
+from ...system.text import as_text
 from .unit_names import date_fields, measure_of, split_origin
 
 SECOND_NS = 10**9
@@ -112,7 +113,7 @@ def _units(attributes: Mapping[str, Any]) -> str:
 def _text(value: Any) -> str:
     if getattr(value, "shape", None) == (1,):  # h5py reads netCDF's type "string" as an array
         value = value[0]
-    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+    return str(as_text(value))
 
 
 def _moment_ns(text: str, calendar: str) -> int | None:
