@@ -6,9 +6,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TextIO
 
 from ..system.compile_time import compile_time_s
@@ -71,18 +70,20 @@ def _is_terminal(stream: TextIO) -> bool:
 
 def is_bar_due(progress: bool | None, began: float) -> bool:
     """Whether a call with this ``progress`` shows a bar by now. It ``began`` at this ``time.monotonic()``."""
-    if progress is None:
-        return time.monotonic() - began >= DELAY_S and is_watched()
-    return bool(progress)
+    return _delay_s(progress, began) == 0
+
+
+def _delay_s(progress: bool | None, began: float) -> float | None:
+    """Return how long a call with this ``progress`` still waits before it shows a bar; None if it shows none."""
+    if progress is None and is_watched():
+        return max(0.0, began + DELAY_S - time.monotonic())
+    return 0.0 if progress else None
 
 
 def progress_of_call(progress: bool | None, began: float, pairs: int, flops: int, done_pairs: int = 0) -> Progress:
     """Return the display of a run of ``pairs``, in a call with this ``progress`` that ``began`` at this time."""
-    if is_bar_due(progress, began):
-        return ProgressBar(pairs, flops, done_pairs)
-    if progress is None and is_watched():
-        return DelayedBar(began, partial(ProgressBar, pairs, flops), done_pairs)
-    return Silent()
+    delay_s = _delay_s(progress, began)
+    return Silent() if delay_s is None else ProgressBar(pairs, flops, done_pairs, delay_s=delay_s)
 
 
 class _ProgressStream:
@@ -163,7 +164,9 @@ class ProgressBar:
     the same text bar: widgets would need another package, and are not made for updates from worker threads.
     """
 
-    def __init__(self, pairs: int, flops: int, done_pairs: int = 0, what: str = "attend", unit: str = "FLOP") -> None:
+    def __init__(
+        self, pairs: int, flops: int, done_pairs: int = 0, what: str = "attend", unit: str = "FLOP", delay_s: float = 0
+    ) -> None:
         self._lock = threading.Lock()
         self._done_pairs = done_pairs
         self._flops_per_pair = flops / max(1, pairs)
@@ -175,6 +178,7 @@ class ProgressBar:
             unit_scale=True,
             bar_format="{l_bar}{bar}| {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}]",
             smoothing=0.1,
+            delay=delay_s,
         )
         self._lines = ProgressLines(what, flops, done_pairs * self._flops_per_pair, f"{unit}/s")
 
@@ -203,34 +207,6 @@ class ProgressBar:
         self._bar.close()
 
 
-class DelayedBar:
-    """Counts pairs until the bar of a call is due, and then calls ``open_bar(done_pairs)``.
-
-    So a short call does not even import tqdm.
-    """
-
-    def __init__(self, began: float, open_bar: Callable[[int], ProgressBar], done_pairs: int) -> None:
-        self._lock = threading.Lock()
-        self._began = began
-        self._open_bar = open_bar
-        self._done_pairs = done_pairs
-        self._bar: ProgressBar | None = None
-
-    def advance(self, pairs: int) -> None:
-        with self._lock:
-            if self._bar is not None:
-                self._bar.advance(pairs)
-                return
-            self._done_pairs += pairs
-            if is_bar_due(None, self._began):
-                self._bar = self._open_bar(self._done_pairs)
-
-    def close(self) -> None:
-        with self._lock:
-            if self._bar is not None:
-                self._bar.close()
-
-
 class ShareBar:
     """Like ``ProgressBar``, for work without a unit and for one thread. ``shown`` is the ``progress`` of its call.
 
@@ -240,22 +216,16 @@ class ShareBar:
     STEPS = 10_000
 
     def __init__(self, what: str, shown: bool | None, *, began: float | None = None, stays: bool = True) -> None:
-        self._what = what
-        self._shown = shown
-        self._began = time.monotonic() if began is None else began
-        self._stays = stays
         self._share = 0.0
         self._lines = ProgressLines(what, total=1, done=0, rate_unit="")
         self._bar: Any = None
-        self._open_if_due()
-
-    def _open_if_due(self) -> None:
-        if sys.stderr is not None and is_bar_due(self._shown, self._began):
+        delay_s = _delay_s(shown, time.monotonic() if began is None else began)
+        if sys.stderr is not None and delay_s is not None:
             self._bar = _bar_class()(
                 total=self.STEPS,
-                initial=self._done_steps(),
-                desc=self._what,
-                leave=self._stays,
+                desc=what,
+                leave=stays,
+                delay=delay_s,
                 bar_format="{l_bar}{bar}| [{elapsed}<{remaining}]",
             )
 
@@ -268,12 +238,10 @@ class ShareBar:
 
     def advance(self, share: float) -> None:
         """Add ``share`` to what is done."""
-        if share <= 0:
+        if share <= 0 or self._bar is None:
             return
         self._share += share
-        if self._bar is None:
-            self._open_if_due()
-        elif self._bar.disable:
+        if self._bar.disable:
             self._lines.advance(share)
         else:
             self._bar.update(self._done_steps() - self._bar.n)

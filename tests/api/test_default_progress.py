@@ -101,7 +101,9 @@ def test_an_unusual_standard_error_is_no_terminal(monkeypatch):
 def clock(monkeypatch):
     """The clock of the bars, which is ``clock.ahead_s`` ahead of its time at the start of the test."""
     start = time.monotonic()
-    clock = SimpleNamespace(ahead_s=0.0, time=time.time, monotonic=lambda: start + clock.ahead_s)
+    clock = SimpleNamespace(ahead_s=0.0, monotonic=lambda: start + clock.ahead_s)
+    clock.time = clock.monotonic
+    monkeypatch.setattr("tqdm.std.time", clock.time)
     monkeypatch.setattr(progress, "time", clock)
     monkeypatch.setattr(supervision, "time", clock)
     return clock
@@ -169,5 +171,5 @@ def test_a_function_of_rows_reports_each_block_once(monkeypatch, threads, module
 def test_pickled_options_keep_their_progress():
     for value in (None, False, True):
         assert pickle.loads(pickle.dumps(cqsa.Options(progress=value))).progress is value
-    assert len({cqsa.Options(), cqsa.Options(progress=False)}) == 1  # as up to 0.8.0
+    assert len({cqsa.Options(), cqsa.Options(progress=False)}) == 1  # some pickles have False as the default
     assert cqsa.Options() != cqsa.Options(progress=True)
