@@ -41,10 +41,12 @@ TEST = [
 # deflate, the binding of libdeflate, decodes gzip chunks faster than zlib, and takes 70 kB.
 # threadpoolctl, a single file, keeps BLAS from starting threads beside ours; system/blas.py relies on the
 # limits per thread of 3.8. psutil tells what /proc tells on Linux.
+# shtab, 23 kB without dependencies, writes the scripts of "cqsa completion".
 # Upper bounds exclude the next major release of each library that our code calls.
 NEEDS = [
     "numpy>=2.1.2,<3", "h5py>=3.13,<4", "numba>=0.62,<1", "ml_dtypes>=0.5,!=0.7.0,<1", "tqdm>=4.66,<5",
-    "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1", 'psutil>=5.9,<9; sys_platform != "linux"',
+    "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1", "shtab>=1.14,<2",
+    'psutil>=5.9,<9; sys_platform != "linux"',
 ]  # fmt: skip
 # Later versions have no wheels for Intel Macs, and llvmlite's source needs a build of LLVM.
 INTEL_MAC = 'sys_platform == "darwin" and platform_machine == "x86_64"'

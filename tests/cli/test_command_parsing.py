@@ -132,7 +132,7 @@ def test_parser_suggests_nothing_if_no_word_is_similar(command) -> None:
 def completed(script: str, line: str) -> list[str]:
     """What bash offers at the end of ``line``."""
     words = line.split(" ")
-    ask = f"COMP_WORDS=({' '.join(words)} {'' if words[-1] else chr(34) * 2}); COMP_CWORD={len(words) - 1}; _cqsa"
+    ask = f"COMP_WORDS=({' '.join(words)} {'' if words[-1] else chr(34) * 2}); COMP_CWORD={len(words) - 1}; _shtab_cqsa"
     done = subprocess.run(
         ["bash", "-c", f'{script}\n{ask}\nprintf "%s\\n" "${{COMPREPLY[@]}}"'],
         capture_output=True,
