@@ -303,7 +303,7 @@ def _open_pairs(
         mask_sources = tuple(open_array(array, "mask") for array in request.mask_arrays)
         return request, inputs.updated(bias=bias).with_masks(mask_sources), stored.mask
 
-    if bias is not None and bias.dtype == np.bool_:  # a boolean bias is a mask, as in released versions
+    if bias is not None and bias.dtype == np.bool_:  # a boolean bias is a mask
         mask = mask & request.bias
         bias = None
     presence = presence_of_keys(request, inputs)

@@ -177,7 +177,7 @@ def _check_memory(out: Any, inputs: Inputs) -> None:
 def _check_place(place: FileRegion, inputs: Inputs, *, is_target: bool) -> None:
     """Raise ArgumentError if an input is read from ``place``, which may be that of a ``DiskTarget``."""
     for name, source in inputs.named.items():
-        # Releases have allowed this for xarray's Variables. It is safe, because such a target waits for the inputs.
+        # This is safe for xarray's Variables, because such a target waits for the inputs.
         if is_target and _is_xarray_variable(source):
             continue
         if any(map(place.overlaps, places_of_source(source))):

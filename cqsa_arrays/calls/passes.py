@@ -185,7 +185,7 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
 def _plan_with_conditions(request: Request, stack: ExitStack, refusal: BudgetError) -> _Attempt:
     """Plan windows over sorted positions as conditions, after the ``refusal`` of their intervals.
 
-    Conditions are slower, but have smaller plans, and a budget that was enough for version 0.9.0 must stay enough.
+    Conditions are slower, but have smaller plans, so they serve small budgets.
     """
     request = request.with_state(computes_differences=True)
     attempt = _plan_on_working_device(request, check_call(request, stack), stack)
@@ -297,7 +297,7 @@ def _with_earlier_in_files(request: Request, passes: list[Pass], stack: ExitStac
 def _plan_beside_budget(request: Request, stack: ExitStack, *, on_gpu: BudgetError, on_host: BudgetError) -> _Attempt:
     """Leave the earlier results on the GPU, uncounted, after the plans that count them there or on the host failed.
 
-    Version 0.2.0 did not count them, and a budget that was enough for it must stay enough.
+    A budget that holds each pass is thus never refused for the results between them.
     """
     host_needs_less = 0 < on_host.needed_bytes < on_gpu.needed_bytes
     refusal = on_host if host_needs_less else on_gpu

@@ -97,7 +97,7 @@ def _device_by_work(first: Pass) -> Placement:
             return _faster_device(first, problem, gpu)
         return Placement("auto" if gpu else "cpu")
 
-    # Earlier releases ran all other calls on the CPU, so their accuracy and their budgets must stay enough.
+    # Any other call moves to the GPU only if it keeps the accuracy of the CPU, and its budget stays enough.
     reason = _why_gpu_is_not_faster(first, problem)
     if not reason and _widens_16_bits(first):
         reason = "a GPU would give this result the accuracy of 16 bits"

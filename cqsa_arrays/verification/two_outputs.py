@@ -101,7 +101,7 @@ def _compare_calls(
 def _with_first_array(
     comparison: OutputComparison, result: DiskArray, reference: DiskArray, tolerance: Tolerance | float | None
 ) -> FirstArrayReport | OutputComparison:
-    """Add the errors of the arrays as which two outputs open. Released programs read these from the report."""
+    """Add the errors of the arrays as which two outputs open. The report has them as its own attributes."""
     if result.shape != reference.shape:  # their layouts differ
         return comparison
     return FirstArrayReport.of(compare_arrays(result, reference, tolerance), comparison)

@@ -293,7 +293,7 @@ def encoding_of(
 ) -> Encoding | None:
     """Return the encoding that the library of ``array`` leaves to be applied to its elements of ``dtype``, if any.
 
-    Integers with a fill value keep their type, as ids must and as in earlier releases, except in an ``is_hdf5_input``.
+    Integers with a fill value keep their type, as ids must, except in an ``is_hdf5_input``.
     If only some ``elements`` are to be decoded, pass them to save work. Raises ArgumentError for attributes whose
     meaning is in doubt.
     """

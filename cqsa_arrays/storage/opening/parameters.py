@@ -214,7 +214,7 @@ def indirect_array(reference: str, argument: str) -> DiskArray | None:
             has_sources = not isinstance(target, External) and is_virtual(target)
             if not (has_sources or isinstance(target, External)):
                 return None
-    # The functions that take such names have no argument follow_links, and have always read any virtual dataset.
+    # The functions that take such names have no argument follow_links, so they read any virtual dataset.
     array = named_dataset(reference, argument=argument, follow_links=has_sources)
     return joined_along_tokens(array, argument)
 
