@@ -19,8 +19,8 @@ from ..scoring.recipes import has_labels
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import Distance
 from ..storage import MatchedArray, TokenSource
+from ..storage.base.dtype_advice import COLUMN_OF_IDS
 from ..storage.libraries.sliced import is_frame
-from ..storage.opening.advice import COLUMN_OF_IDS
 from ..storage.pair_arrays import MIN_READ_KEYS, PairArray
 from ..system.errors import ArgumentError
 from ..system.units import counted

@@ -26,8 +26,9 @@ from ..storage.integrity.changes import ChangeWatch
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
 from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.writing.leftovers import remove_leftover
+from ..storage.writing.names import PART_SUFFIX
 from ..storage.writing.output import require_output_space
-from ..storage.writing.partfile import PART_SUFFIX, note_image_name
+from ..storage.writing.partfile import note_image_name
 from ..storage.writing.target_sink import target_sink
 from ..system.devices import warn_of_cpu
 from ..system.errors import ArgumentError, BudgetError, CopyThreadError, DeviceMemoryError, PageLockError, StorageError

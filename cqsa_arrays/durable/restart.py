@@ -10,8 +10,8 @@ from glob import escape, glob
 
 from ..planner import Plan
 from ..storage.writing.leftovers import check_part
+from ..storage.writing.names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..storage.writing.output import require_output_space
-from ..storage.writing.partfile import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..system.errors import StorageError
 from .ending import drop_call, jobs_of_calls
 from .records.folder import STATES, JobFolder

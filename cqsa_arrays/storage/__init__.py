@@ -29,8 +29,9 @@ from .source import TokenSource
 from .stored_array import WHOLE_FILE, Output, place_of
 from .writing.creation import reserve
 from .writing.leftovers import remove_leftover
+from .writing.names import JOB_SUFFIX, PART_SUFFIX
 from .writing.output import ArraySink, OutputFile, Sink, write_rows
-from .writing.partfile import JOB_SUFFIX, PART_SUFFIX, check_name, check_target, target_of
+from .writing.partfile import check_name, check_target, target_of
 from .writing.synthetic import InputSpec, make_inputs
 from .zarr import output as zarr_output
 from .zarr.store import is_cheaper_to_sample, part_statuses

@@ -11,7 +11,7 @@ import numpy as np
 
 from ..system.errors import ArgumentError
 from . import halves
-from .opening.advice import dtype_advice
+from .base.dtype_advice import dtype_advice
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 SUPPORTED = {dtype.name: dtype for dtype in (np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8"))}

@@ -36,8 +36,9 @@ from ...durable.workers.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
 from ...storage import TokenSource, dataset_in
+from ...storage.writing.names import JOB_SUFFIX, PASSES_SUFFIX
 from ...storage.writing.output import require_output_space
-from ...storage.writing.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
+from ...storage.writing.partfile import check_target
 from ...system.errors import OR_START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ..origins import input_paths
 from ..prepare import prepared

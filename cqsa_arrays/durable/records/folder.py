@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ...storage import JOB_SUFFIX, describe
-from ...storage.writing.partfile import PASSES_SUFFIX
+from ...storage.writing.names import PASSES_SUFFIX
 from ...storage.writing.path_limit import check_path_length
 from ...storage.zarr.output import LINKS, NEW_STORE, REPLACED_STORE
 from ...system.atomic_files import refresh_names

@@ -11,6 +11,7 @@ from h5py import h5t
 from ...system.errors import ArgumentError, StorageError
 from ...system.units import counted
 from ...system.wording import Phrase
+from ..base.dtype_advice import dtype_advice
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
 from ..layout_attribute import stated_layout
@@ -34,7 +35,6 @@ from ..metadata.netcdf import netcdf_shape, scales_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
 from ..metadata.times import time_unit
-from ..opening.advice import dtype_advice
 from ..stored_array import StoredArray
 from .file_path import DEFAULT_DRIVERS, path_of, status_at
 from .filters import missing_filters

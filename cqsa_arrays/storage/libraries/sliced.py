@@ -22,6 +22,7 @@ from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.library_internals import dask_prototype
 from ...system.platforms import host
 from ...system.wording import type_phrase
+from ..base.dtype_advice import column_advice
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..key_vectors import has_key_pieces, piece_keys
 from ..layout import PAIR_INPUTS, Layout
@@ -38,7 +39,7 @@ from ..metadata.conventions import (
 )
 from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
-from ..opening.advice import column_advice, conversion_advice
+from ..opening.advice import conversion_advice
 from ..opening.archives import READ_ERRORS
 from ..reading.chunk_cache import PIECE_BYTES, Box, is_tall
 from ..reading.chunk_grid import ChunkGrid

@@ -23,7 +23,7 @@ from ..parts.joining import joined
 from ..parts.outputs import UNWANTED_MATCH_ADVICE, is_made_from, is_result, with_results_marked
 from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, matches, other_order
 from ..stored_array import JOINED, VIRTUAL, WHOLE_FILE, Flaw, StoredArray, refuse_reversed_array
-from ..writing.partfile import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
+from ..writing.names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..zarr import store as zarr_store
 from .inspection import Locking, PartInspector, has_array, leads_to_array, naming_file
 from .references import Reference, only_name, parse_reference

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from .. import flat
+from ..base.dtype_advice import dtype_advice
 from ..disk_array import DiskArray
 from ..layout import Layout
 from ..libraries.dataset_storage import is_virtual
@@ -29,7 +30,7 @@ from ..parts.patterns import is_pattern
 from ..stored_array import JOINED
 from ..zarr import store as zarr_store
 from .adapters import as_array, check_open, is_dataset, refuse_file_names
-from .advice import dtype_advice, number_advice
+from .advice import number_advice
 from .inspection import array_names, opened, require_sources
 from .named import dataset as named_dataset
 from .named import refuse_parts

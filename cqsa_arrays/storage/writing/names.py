@@ -1,10 +1,15 @@
-"""The names that dimensions, coordinates and attributes can have in an output."""
+"""The names of the unfinished files of an output, and those that its axes and attributes can have."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
 
+PART_SUFFIX = ".part"
+# Suffix of the folder, beside an output, that holds what is needed to resume its job.
+JOB_SUFFIX = ".job"
+# Likewise for the earlier passes of a call that has several.
+PASSES_SUFFIX = ".passes"
 # The limit of most file systems for the name of a folder, which a Zarr array is. That of netCDF is 256.
 MAX_NAME_BYTES = 255
 # Programs take arrays of these names for the inputs or the results of attention.

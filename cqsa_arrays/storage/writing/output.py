@@ -25,7 +25,8 @@ from ..stored_array import Output
 from ..zarr import output as zarr_output
 from .creation import contiguous_offsets, create_contiguous, extension_of, require_room
 from .leftovers import remove_leftover, remove_mark
-from .partfile import PART_SUFFIX, check_netcdf_dtype, check_target
+from .names import PART_SUFFIX
+from .partfile import check_netcdf_dtype, check_target
 
 
 class Sink(Protocol):

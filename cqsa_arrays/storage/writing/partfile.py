@@ -20,15 +20,11 @@ from ..zarr.output import is_zarr_name
 from ..zarr.store import enclosing_store
 from .creation import FLAT_FORMATS, extension_of, is_netcdf_name
 from .leftovers import check_part
+from .names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from .path_limit import check_path_length
 
 logger = logging.getLogger("cqsa_arrays")
 
-PART_SUFFIX = ".part"
-# Suffix of the folder, beside an output, that holds what is needed to resume its job.
-JOB_SUFFIX = ".job"
-# Likewise for the earlier passes of a call that has several.
-PASSES_SUFFIX = ".passes"
 # What the longest path in an unfinished Zarr store adds to that of the output.
 _STORE_CHARACTERS = len(".part.new-01234567/store/column_sums/c.100.100.0")
 
