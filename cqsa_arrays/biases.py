@@ -9,7 +9,7 @@ import numpy as np
 from .scoring.ranges import Range
 from .scoring.scores.bias import DistanceBias
 from .storage import as_floats, as_whole
-from .storage.metadata.parameter_labels import keeps_all_labels
+from .storage.arguments.parameter_labels import keeps_all_labels
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from .scoring.scores.score import Distance
 from .storage import as_floats
-from .storage.metadata.parameter_labels import keeps_all_labels
+from .storage.arguments.parameter_labels import keeps_all_labels
 from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced

@@ -14,7 +14,7 @@ from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
 from .storage import as_floats, read_whole
-from .storage.metadata.parameter_labels import kept_axes
+from .storage.arguments.parameter_labels import kept_axes
 from .storage.opening.meanings import meaning_of, refuse_missing_entries
 from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError

@@ -18,15 +18,15 @@ from .scoring.masking.grid import GridWindow
 from .scoring.masking.tables import MAX_TOKENS
 from .scoring.ranges import Range
 from .storage import as_array, as_whole
+from .storage.arguments.dimensions import own_dimensions
+from .storage.base.layout import MAX_GRID_RANK, TOKENS_FIRST, file_rank_error
 from .storage.grids.geometry import EDGES, PatchGeometry, shape_text
 from .storage.grids.overflow import overflows
 from .storage.grids.patches import ARRAY
 from .storage.grids.patches import Patches as Patches
-from .storage.layout import MAX_GRID_RANK, TOKENS_FIRST, file_rank_error
 from .storage.libraries.dask_arrays import loaded
-from .storage.libraries.views import element_shape
-from .storage.metadata.dimensions import own_dimensions
 from .storage.metadata.netcdf import netcdf_shape
+from .storage.metadata.views import element_shape
 from .storage.opening.adapters import is_dataset
 from .storage.opening.named import refuse_joined_slices
 from .storage.writing.targets import is_on_disk

@@ -24,8 +24,8 @@ from .scoring.masking.patterns import first_tokens, visible_blocks
 from .scoring.masking.segment_ids import RunsOfIds, remember_ids
 from .scoring.ranges import Range
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
+from .storage.arguments.parameter_labels import keeps_all_labels
 from .storage.base.dtype_advice import COLUMN_OF_IDS, segment_advice
-from .storage.metadata.parameter_labels import keeps_all_labels
 from .storage.opening.integer_blocks import blocks_of, opened_integers
 from .storage.opening.meanings import refuse_missing_entries
 from .system.errors import ArgumentError

@@ -21,7 +21,7 @@ from ..scoring.scores.score import Distance
 from ..storage import MatchedArray, TokenSource
 from ..storage.base.dtype_advice import COLUMN_OF_IDS
 from ..storage.libraries.sliced import is_frame
-from ..storage.pair_arrays import MIN_READ_KEYS, PairArray
+from ..storage.sources.pair_arrays import MIN_READ_KEYS, PairArray
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from ..system.wording import type_phrase

@@ -33,18 +33,18 @@ from ..storage import (
     match_arrays,
     unconverted,
 )
+from ..storage.base.dtypes import dtype_name
+from ..storage.base.layout import LETTERS, PAIR_INPUTS, Layout
 from ..storage.boxes.memory import HostBoxes
-from ..storage.boxes.source import BoxSource
-from ..storage.converted import ConvertedSource, unrepeated
-from ..storage.dtypes import dtype_name
 from ..storage.grids.source import copyable_patches, patches_in
-from ..storage.inputs import PAIRS
-from ..storage.key_vectors import VectorChunks, along_keys, has_key_pieces
-from ..storage.layout import LETTERS, PAIR_INPUTS, Layout
 from ..storage.libraries.host import MemmapSource
-from ..storage.libraries.tensors import refuse_unreadable
+from ..storage.libraries.key_vectors import VectorChunks, along_keys, has_key_pieces
+from ..storage.metadata.advice import number_advice
+from ..storage.metadata.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
-from ..storage.opening.advice import number_advice
+from ..storage.sources.box_source import BoxSource
+from ..storage.sources.converted import ConvertedSource, unrepeated
+from ..storage.sources.inputs import PAIRS
 from ..storage.writing.targets import DiskTarget
 from ..system.devices import Gpu
 from ..system.disks import absolute_path, can_name_a_file, unambiguous_path

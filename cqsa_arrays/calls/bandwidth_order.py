@@ -7,9 +7,9 @@ from typing import Any
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
 from ..storage import MatchedArray, TokenSource, unconverted
-from ..storage.metadata.dimensions import indexes_of
-from ..storage.metadata.labels import has_same_labels
-from ..storage.metadata.parameter_labels import with_file_labels
+from ..storage.arguments.dimensions import indexes_of
+from ..storage.arguments.parameter_labels import with_file_labels
+from ..storage.coordinates.labels import has_same_labels
 from ..system.errors import ArgumentError
 from .request import Request
 

@@ -12,9 +12,9 @@ import numpy as np
 
 from ..planner.groups import WHOLE
 from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
-from ..storage.inputs import NamedShapes
-from ..storage.libraries.tensors import refuse_unreadable
+from ..storage.metadata.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
+from ..storage.sources.inputs import NamedShapes
 from ..storage.writing.targets import DiskTarget
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize, to_host

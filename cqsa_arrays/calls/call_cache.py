@@ -25,11 +25,11 @@ from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full, Pieces
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
-from ..storage.centred import is_wide_integer
-from ..storage.converted import RepeatedHeads
-from ..storage.inputs import PAIRS, Inputs
-from ..storage.libraries.device import with_usual_strides
-from ..storage.source import MemorySource
+from ..storage.sources.centred import is_wide_integer
+from ..storage.sources.converted import RepeatedHeads
+from ..storage.sources.device import with_usual_strides
+from ..storage.sources.inputs import PAIRS, Inputs
+from ..storage.sources.source import MemorySource
 from ..system.addresses import address_of
 from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu

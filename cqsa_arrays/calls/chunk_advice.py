@@ -5,8 +5,8 @@ from __future__ import annotations
 from ..engine import Inputs
 from ..planner.memory_table import READER_THREADS
 from ..storage import TokenSource, unconverted
+from ..storage.base.chunk_grid import ChunkGrid
 from ..storage.grids.source import PatchSource
-from ..storage.reading.chunk_grid import ChunkGrid
 from ..system.errors import BudgetError
 from ..system.units import format_bytes
 from .grids import has_patches

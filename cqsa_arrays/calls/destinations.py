@@ -31,11 +31,11 @@ from ..storage import (
     with_dimensions,
     zarr_output,
 )
-from ..storage.dtypes import dtype_name
+from ..storage.arguments.dimensions import with_row_labels
+from ..storage.arguments.result_arrays import empty_for
+from ..storage.base.dtypes import dtype_name
 from ..storage.grids.patches import cells_of
 from ..storage.grids.source import patches_in
-from ..storage.libraries.result_arrays import empty_for
-from ..storage.metadata.dimensions import with_row_labels
 from ..storage.opening.adapters import is_plain
 from ..storage.writing.partfile import check_netcdf_dtype
 from ..storage.writing.target_sink import writer_bytes

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 
 from ..planner import Plan
-from ..storage.reading.cache_space import leave_disk_space, may_have_caches
+from ..storage.writing.cache_space import leave_disk_space, may_have_caches
 from ..storage.writing.target_sink import may_collect_everything
-from ..storage.zarr.output import is_zarr_name
+from ..storage.writing.zarr_output import is_zarr_name
 from ..system.disks import absolute_path
 from .out_arrays import disk_targets, must_wait_for_inputs
 from .request import Job, is_begun

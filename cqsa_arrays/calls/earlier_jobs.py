@@ -15,10 +15,10 @@ from ..durable.provenance.inputs import KnownInput
 from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..storage import DiskArray
+from ..storage.base.layout import LAYOUTS, parse_layout
 from ..storage.grids.patches import Patches
-from ..storage.layout import LAYOUTS, parse_layout
 from ..storage.opening.named import with_unwanted_matches_marked
-from ..storage.stored_array import JOINED
+from ..storage.sources.stored_array import JOINED
 from ..system.earlier_releases import Quirks, misread_job_error
 from ..system.errors import ArgumentError
 from .large_integers import refuse_rounded_points

@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 
 from ..scoring.recipes import has_labels
-from ..storage.disk_array import DiskArray
+from ..storage.arguments.dimensions import dimension_names
 from ..storage.metadata.conventions import (
     dataset_behind,
     has_valid_range,
     owner_of_attributes,
     unapplied_attributes,
 )
-from ..storage.metadata.dimensions import dimension_names
 from ..storage.metadata.netcdf import default_fill
+from ..storage.opening.disk_array import DiskArray
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, CqsaError
 from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM, named_array

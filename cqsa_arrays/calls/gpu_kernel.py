@@ -9,7 +9,7 @@ from ..engine import make_ready
 from ..kernels.cuda.failures import kernel_error, warn_of_substitute
 from ..planner import Plan, Problem
 from ..planner.kernel import GENERAL
-from ..storage.writing.names import PASSES_SUFFIX
+from ..storage.base.output_names import PASSES_SUFFIX
 from ..system.devices import Gpu
 from ..system.errors import DeviceError, DeviceMemoryError, GpuKernelError
 from ..system.gpu_scope import gpu_scope

@@ -13,17 +13,17 @@ from ..planner.reduction import Reduction
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import windows_in
 from ..storage import DiskArray, MatchedArray, Output, TokenSource
+from ..storage.arguments.dimensions import is_generated
+from ..storage.arguments.pairing import Axis, axes_of, check_axes
+from ..storage.base.layout import MAX_FILE_RANK, MAX_GRID_RANK
+from ..storage.coordinates.labels import WINDOW, check_positions, comparing, first_difference
 from ..storage.grids.column import is_from_patches
 from ..storage.grids.geometry import PatchGeometry, shape_text
 from ..storage.grids.overflow import OverflowWatch, largest_number
 from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of, patches_in
-from ..storage.inputs import MASKS, PAIRS
-from ..storage.layout import MAX_FILE_RANK, MAX_GRID_RANK
-from ..storage.metadata.dimensions import is_generated
-from ..storage.metadata.labels import WINDOW, check_positions, comparing, first_difference
-from ..storage.metadata.pairing import Axis, axes_of, check_axes
-from ..storage.stored_array import GridAxes
+from ..storage.sources.inputs import MASKS, PAIRS
+from ..storage.sources.stored_array import GridAxes
 from ..storage.writing.creation import extension_of
 from ..system.errors import ArgumentError
 from .request import Request

@@ -13,10 +13,10 @@ from typing import NoReturn
 
 from ..planner.reduction import Reduction
 from ..storage import check_target
-from ..storage.libraries.file_contents import first_other_array
-from ..storage.libraries.places import FileRegion, places_of_source
+from ..storage.arguments.file_contents import first_other_array
+from ..storage.arguments.places import FileRegion, places_of_source
+from ..storage.info import output_attributes
 from ..storage.metadata.creator import is_own_creator
-from ..storage.opening.info import output_attributes
 from ..storage.writing.partfile import refuse_inputs
 from ..system.errors import ArgumentError, StorageError
 from .origins import input_paths

@@ -14,11 +14,11 @@ from ..planner.groups import ROWS
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Range
 from ..storage import TokenSource
-from ..storage.converted import as_booleans, as_given
 from ..storage.grids.source import patches_in
-from ..storage.inputs import PAIRS
-from ..storage.key_vectors import KeyVectors, VectorChunks, has_key_pieces
+from ..storage.libraries.key_vectors import KeyVectors, VectorChunks, has_key_pieces
 from ..storage.libraries.sliced import SlicedInput, is_frame
+from ..storage.sources.converted import as_booleans, as_given
+from ..storage.sources.inputs import PAIRS
 from ..storage.writing.partfile import is_taken
 from ..system.errors import ArgumentError
 from .prepare import copy_lazy_grids, wait_for_inputs

@@ -11,11 +11,11 @@ from ..durable.provenance.inputs import part_files
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource, TokenSource, unconverted
-from ..storage.centred import CentredPoints, is_wide_integer
-from ..storage.converted import as_given
 from ..storage.grids.source import patches_in
-from ..storage.inputs import Inputs
 from ..storage.integrity.content import sample_blocks
+from ..storage.sources.centred import CentredPoints, is_wide_integer
+from ..storage.sources.converted import as_given
+from ..storage.sources.inputs import Inputs
 from ..system.arithmetic import ceil_div
 from ..system.earlier_releases import Quirks, misread_job_error
 from ..system.errors import ArgumentError

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from ..engine import Inputs
 from ..planner import Budget, Plan, Problem
-from ..storage.inputs import PAIRS
 from ..storage.libraries.recomputation import note_spare_memory
+from ..storage.sources.inputs import PAIRS
 from ..system.devices import Gpu
 from ..system.errors import BudgetError, CqsaError
 from .arguments import operand_of, piece_memory

@@ -13,13 +13,13 @@ from typing import Any
 
 from ..engine import Inputs
 from ..storage import DiskArray, MatchedArray, TokenSource, dataset_in
-from ..storage.boxes.opening import open_boxes
-from ..storage.boxes.source import DecodedBoxes
+from ..storage.base.layout import NO_LAYOUT
 from ..storage.grids.patches import cells_of
-from ..storage.layout import NO_LAYOUT
 from ..storage.libraries.sliced import is_frame
 from ..storage.metadata.encoding import Fill, was_data_before_0_11
 from ..storage.opening.adapters import is_plain
+from ..storage.opening.boxes import open_boxes
+from ..storage.sources.box_source import DecodedBoxes
 from ..system.earlier_releases import Quirks, misread_job_error
 from .arguments import named_array
 from .request import Request, unfinished_call

@@ -20,19 +20,19 @@ from ..engine import Inputs
 from ..engine.missing_rows import missing_queries
 from ..scoring.ranges import Range
 from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source, is_on_gpu
+from ..storage.base.chunk_grid import ChunkGrid
+from ..storage.base.layout import Shape4
 from ..storage.boxes.nan_search import has_more_nan
-from ..storage.boxes.opening import open_boxes
-from ..storage.converted import DecodedSource
 from ..storage.grids.naming import cell_text, grid_dimensions
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.grids.source import patches_in
-from ..storage.inputs import MASKS
-from ..storage.key_vectors import along_keys, has_key_pieces
-from ..storage.layout import Shape4
+from ..storage.libraries.key_vectors import along_keys, has_key_pieces
 from ..storage.libraries.sliced import SlicedInput, SlicedSource
 from ..storage.metadata.encoding import Encoding
-from ..storage.reading.chunk_grid import ChunkGrid
-from ..storage.stored_array import JOINED
+from ..storage.opening.boxes import open_boxes
+from ..storage.sources.converted import DecodedSource
+from ..storage.sources.inputs import MASKS
+from ..storage.sources.stored_array import JOINED
 from ..system.errors import CqsaError
 from .arguments import max_threads, named_array
 from .grids import has_same_cells

@@ -31,7 +31,7 @@ from ..storage import (
     as_source,
     match_parameters,
 )
-from ..storage.metadata.matching import match_rows, match_transposed_mask
+from ..storage.arguments.matching import match_rows, match_transposed_mask
 from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError

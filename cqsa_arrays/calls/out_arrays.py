@@ -24,11 +24,11 @@ from ..storage import (
     refuse_mask,
     share_elements,
 )
-from ..storage.dtypes import dtype_name
+from ..storage.arguments.places import FileRegion, is_netcdf_variable, place_of_map, places_of_source
+from ..storage.base.dtypes import dtype_name
 from ..storage.libraries.backing import backing_arrays
-from ..storage.libraries.places import FileRegion, is_netcdf_variable, place_of_map, places_of_source
 from ..storage.metadata.conventions import library_of
-from ..storage.source import Source
+from ..storage.sources.source import Source
 from ..storage.writing.output import copy_output
 from ..storage.writing.target_sink import target_sink
 from ..storage.writing.targets import ArrayTarget, DiskTarget, disk_target, is_on_disk

@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 from ..planner.protocols import Reshaping
 from ..planner.reduction import Reduction
 from ..storage import DiskArray, Layout, Output, unconverted, zarr_output
+from ..storage.arguments.dimensions import data_array, own_dimensions
+from ..storage.base.output_names import is_storable_name
 from ..storage.grids.patches import cells_of
 from ..storage.grids.source import patches_in
-from ..storage.metadata.dimensions import data_array, own_dimensions
 from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
-from ..storage.writing.names import is_storable_name
 from .arguments import named_array
 from .grids import axis_origins
 from .request import Job, Pass

@@ -19,7 +19,7 @@ from ..storage.opening.adapters import is_dataset, is_plain, virtual_array
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
-from ..storage.stored_array import JOINED
+from ..storage.sources.stored_array import JOINED
 from ..system.errors import CqsaError
 from .masks import with_arrays
 from .request import Request

@@ -13,8 +13,8 @@ from ..kernels.cuda.failures import warn_of_substitute
 from ..planner.protocols import Fusing, StateOutputs
 from ..planner.reduction import Reduction
 from ..storage import is_on_gpu
-from ..storage.reading.cache_space import clear_caches
-from ..storage.writing.names import PASSES_SUFFIX
+from ..storage.base.output_names import PASSES_SUFFIX
+from ..storage.writing.cache_space import clear_caches
 from ..storage.writing.target_sink import writer_bytes
 from ..system.errors import BudgetError, CqsaError, GpuKernelError
 from ..system.gpu_scope import is_cupy

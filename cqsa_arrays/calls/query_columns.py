@@ -15,8 +15,8 @@ from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full
 from ..storage import DiskArray, TokenSource, is_on_gpu
 from ..storage.grids.source import patches_in
-from ..storage.inputs import Inputs
 from ..storage.metadata.conventions import library_of
+from ..storage.sources.inputs import Inputs
 from ..system.errors import ArgumentError
 from .masks import checked_mask
 from .request import Pass, Pending, Request, is_new

@@ -29,7 +29,7 @@ from ..storage import (
     TokenSource,
     target_of,
 )
-from ..storage.inputs import NamedShapes
+from ..storage.sources.inputs import NamedShapes
 from ..system.devices import Gpu
 from .options import DEFAULTS, Options
 

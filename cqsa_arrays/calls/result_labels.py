@@ -7,7 +7,7 @@ from typing import Any
 
 from ..planner.protocols import Reshaping
 from ..storage import DiskArray, MatchedArray, Output
-from ..storage.metadata.pairing import Axis, axes_of, check_axes
+from ..storage.arguments.pairing import Axis, axes_of, check_axes
 from .arguments import named_array
 from .grids import AxisOrigin, axis_origins
 from .request import Pass

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..storage import DiskArray
-from ..storage.layout import DEFAULT_LAYOUTS, LAYOUTS
+from ..storage.base.layout import DEFAULT_LAYOUTS, LAYOUTS
 from ..storage.metadata.conventions import library_of
 from ..storage.opening.adapters import is_dataset, layout_of_open_zarr
 from .request import Request

@@ -21,12 +21,12 @@ from ..engine.nan_sink import NanNote, NotingSink
 from ..planner import Plan
 from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
-from ..storage.coordinates.variable import Variable
-from ..storage.integrity.changes import ChangeWatch
+from ..storage.arguments.changes import ChangeWatch
+from ..storage.base.output_names import PART_SUFFIX
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
 from ..storage.libraries.recomputation import watching_recomputation
+from ..storage.metadata.coordinate_variable import Variable
 from ..storage.writing.leftovers import remove_leftover
-from ..storage.writing.names import PART_SUFFIX
 from ..storage.writing.output import require_output_space
 from ..storage.writing.partfile import note_image_name
 from ..storage.writing.target_sink import target_sink

@@ -19,7 +19,7 @@ from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import Distance, DotProduct, Score
 from ..storage import as_floats, check_open, is_on_gpu
 from ..storage.libraries.wrappers import mask_of
-from ..storage.opening.advice import number_advice
+from ..storage.metadata.advice import number_advice
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from .advice import refuse_uncalled, score_advice

@@ -27,7 +27,7 @@ from ..skipping.reading import Side
 from ..skipping.verdict import SORTED, Verdict
 from ..skipping.visibility import Visibility
 from ..skipping.window import WindowPass
-from ..storage.inputs import PAIRS
+from ..storage.sources.inputs import PAIRS
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ..scoring.expressions.tree import Node, walk
-from ..storage.metadata.matching import compare_parameters
-from ..storage.metadata.parameter_labels import Parameter
+from ..storage.arguments.matching import compare_parameters
+from ..storage.arguments.parameter_labels import Parameter
 from .arguments import named_array
 from .request import Request
 

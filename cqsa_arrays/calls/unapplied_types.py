@@ -10,8 +10,8 @@ import numpy as np
 
 from ..planner import MASKS
 from ..storage import DiskArray, MatchedArray, unconverted
-from ..storage.dtypes import SUPPORTED
-from ..storage.flags import refuse_added_booleans, refuse_lost_sign
+from ..storage.base.dtypes import SUPPORTED
+from ..storage.base.scanning import flat_pieces
 from ..storage.grids.patches import cells_of
 from ..storage.libraries.dask_arrays import computed, dask_array_in
 from ..storage.libraries.sliced import is_frame
@@ -19,7 +19,7 @@ from ..storage.metadata.conventions import is_read_by_xarray, library_of, owner_
 from ..storage.metadata.encoding import STORING_LIBRARIES, UnappliedType, encoding_of, unapplied_type
 from ..storage.opening.adapters import is_dataset, is_plain, is_short_in_h5netcdf
 from ..storage.opening.meanings import refuse_missing_entries
-from ..storage.scanning import flat_pieces
+from ..storage.sources.flags import refuse_added_booleans, refuse_lost_sign
 from ..system.errors import ArgumentError
 from ..system.library_internals import dask_prototype
 from .arguments import named_array

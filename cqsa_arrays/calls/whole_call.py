@@ -33,11 +33,11 @@ from ..planner.whole_plan import (
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
 from ..storage import SUPPORTED, HostSource, MatchedArray, Output, TokenSource, like, unconverted
-from ..storage.converted import RepeatedHeads, unrepeated
-from ..storage.dtypes import SLICE_BYTES
-from ..storage.halves import load_conversions
-from ..storage.inputs import PAIRS
-from ..storage.source import MemorySource
+from ..storage.base.dtypes import SLICE_BYTES
+from ..storage.base.halves import load_conversions
+from ..storage.sources.converted import RepeatedHeads, unrepeated
+from ..storage.sources.inputs import PAIRS
+from ..storage.sources.source import MemorySource
 from ..system.caches import plan_cache
 from ..system.cupy_internals import is_out_of_memory
 from ..system.devices import Gpu

@@ -37,25 +37,25 @@ from ..storage import (
     target_of,
     unconverted,
 )
-from ..storage.converted import converted
-from ..storage.flags import refuse_lost_sign
+from ..storage.base.layout import NO_LAYOUT
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of
-from ..storage.layout import NO_LAYOUT
+from ..storage.lookup.inspection import input_names
 from ..storage.metadata.default_dimensions import completed_dimensions
 from ..storage.metadata.quantities import unit_attributes
 from ..storage.metadata.unit_names import CALENDAR
-from ..storage.opening.inspection import input_names
 from ..storage.opening.meanings import refuse_missing_entries
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
-from ..storage.reading.cache_space import leave_disk_space
 from ..storage.reading.chunked_tokens import copied_cell
-from ..storage.stored_array import JOINED, GridAxes
+from ..storage.sources.converted import converted
+from ..storage.sources.flags import refuse_lost_sign
+from ..storage.sources.stored_array import JOINED, GridAxes
+from ..storage.writing import zarr_output
+from ..storage.writing.cache_space import leave_disk_space
 from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.leftovers import check_copy_record
 from ..storage.writing.partfile import names_other_format, note_image_name
-from ..storage.zarr import output as zarr_output
 from ..system.disks import absolute_path, remove_if_present, sync_directory
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate

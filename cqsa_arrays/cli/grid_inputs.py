@@ -11,9 +11,9 @@ from ..calls.arguments import compute_dtype, named_array, resolve_dtype
 from ..calls.options import Options
 from ..scoring.masking.base import Mask
 from ..storage import SUPPORTED, DiskArray
+from ..storage.base.layout import TOKENS_FIRST
 from ..storage.grids.geometry import Shape, shape_text
 from ..storage.grids.patches import Patches
-from ..storage.layout import TOKENS_FIRST
 from ..storage.opening.named import refuse_joined_slices
 from ..system.errors import ArgumentError
 from .parser import mask_references

@@ -16,14 +16,14 @@ import numpy as np
 from ..engine import ProgressBar
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, Layout, Output, OutputFile
-from ..storage.dtypes import copy_elements
-from ..storage.images.formats import TIFF, format_of_file
+from ..storage.base.dtypes import copy_elements
+from ..storage.base.image_formats import TIFF, format_of_file
 from ..storage.images.image import ElementRun, Image, SeriesChoice, piece_elements
 from ..storage.images.opening import format_to_read, open_image, open_stack
 from ..storage.images.reordering import Reordering
 from ..storage.opening.references import parse_reference
 from ..storage.parts.patterns import is_pattern, matches, other_order
-from ..storage.stored_array import GridAxes
+from ..storage.sources.stored_array import GridAxes
 from ..storage.writing.creation import FLAT_FORMATS, extension_of, is_netcdf_name
 from ..system.disks import absolute_path, require_free_space
 from ..system.errors import ArgumentError, as_storage_error

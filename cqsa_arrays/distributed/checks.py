@@ -13,8 +13,8 @@ from ..calls.passes import check_call
 from ..calls.prepare import checked_request
 from ..calls.request import Pass, Request
 from ..storage import unconverted
-from ..storage.inputs import MASKS
-from ..storage.metadata.pairing import Axis, axes_of
+from ..storage.arguments.pairing import Axis, axes_of
+from ..storage.sources.inputs import MASKS
 from ..system.errors import ArgumentError
 
 logger = logging.getLogger("cqsa_arrays")

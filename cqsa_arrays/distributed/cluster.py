@@ -23,9 +23,9 @@ from ..durable import Share, Stop
 from ..durable.records.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
-from ..storage.inputs import PAIRS
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with
 from ..storage.libraries.recomputation import watching_recomputation
+from ..storage.sources.inputs import PAIRS
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
 from .checks import checked_passes, holding_warnings

@@ -17,17 +17,17 @@ import numpy as np
 from ..calls.request import Request
 from ..durable.records.call_record import is_unfinished
 from ..storage import check_target, read_whole
-from ..storage.coordinates.finding import coordinates_of
-from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
-from ..storage.dtypes import BFLOAT16
-from ..storage.integrity.file_state import ZARR_METADATA, state_at
+from ..storage.arguments.coordinates import coordinates_of
+from ..storage.arguments.dimensions import is_file_name, pandas_index
+from ..storage.arguments.places import places_behind
+from ..storage.base.dtypes import BFLOAT16
+from ..storage.coordinates.stored_labels import LEVELS
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, dask_array_in, with_kept_locks
-from ..storage.libraries.places import places_behind
 from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
+from ..storage.lookup.file_state import ZARR_METADATA, state_at
 from ..storage.metadata.conventions import library_of
-from ..storage.metadata.dimensions import is_file_name, pandas_index
+from ..storage.metadata.coordinate_variable import TEXT, Variable, omitted_on_error
 from ..storage.metadata.encoding import marks_for_copy
-from ..storage.metadata.stored_labels import LEVELS
 from ..storage.writing.creation import no_room_error
 from ..storage.zarr.store import metadata_file
 from ..system.disks import rename_folder, require_free_space

@@ -19,14 +19,14 @@ from ..calls.request import Request
 from ..calls.untraced_inputs import refusing_untraced_inputs
 from ..scoring.masking.condition import Condition
 from ..storage import DiskArray, dataset, place_of
+from ..storage.arguments.places import FileRegion, places_behind
+from ..storage.base.layout import NO_LAYOUT, PAIR_INPUTS, TOKENS_FIRST, Layout, parse_layout
 from ..storage.flat import raw
 from ..storage.grids.patches import Patches, cells_of
-from ..storage.inputs import MASKS
-from ..storage.layout import NO_LAYOUT, PAIR_INPUTS, TOKENS_FIRST, Layout, parse_layout
 from ..storage.libraries.host import base_memmap
-from ..storage.libraries.places import FileRegion, places_behind
 from ..storage.metadata.conventions import library_of
 from ..storage.opening.adapters import as_source, check_open, is_dataset
+from ..storage.sources.inputs import MASKS
 from ..system.errors import ArgumentError, CqsaError
 from ..system.wording import type_phrase
 from .copies import Copies, check_copyable, is_copied

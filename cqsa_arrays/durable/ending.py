@@ -12,9 +12,9 @@ from glob import escape, glob
 from typing import Never
 
 from ..storage import PART_SUFFIX, OutputFile, describe
-from ..storage.writing.names import JOB_SUFFIX, PASSES_SUFFIX
+from ..storage.base.output_names import JOB_SUFFIX, PASSES_SUFFIX
+from ..storage.writing import zarr_output
 from ..storage.writing.partfile import is_taken
-from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ..system.platforms import host

@@ -25,7 +25,7 @@ from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
-from ..storage.integrity.file_times import FileTime, restoring_command
+from ..storage.lookup.file_times import FileTime, restoring_command
 from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format
 from ..system.arithmetic import ceil_div

@@ -16,9 +16,9 @@ from typing import Any
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, remove_leftover
 from ..storage.integrity.coordinate_hash import hash_attributes
+from ..storage.writing import zarr_output
 from ..storage.writing.creation import has_named_dimensions
 from ..storage.writing.output import require_output_space
-from ..storage.zarr import output as zarr_output
 from ..system.disks import absolute_path, rename_folder, sync_directory
 from ..system.earlier_releases import Quirks
 from ..system.errors import OR_START_OVER, START_OVER, ArgumentError, StorageError

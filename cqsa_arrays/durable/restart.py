@@ -9,8 +9,8 @@ from contextlib import suppress
 from glob import escape, glob
 
 from ..planner import Plan
+from ..storage.base.output_names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..storage.writing.leftovers import check_part
-from ..storage.writing.names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..storage.writing.output import require_output_space
 from ..system.errors import StorageError
 from .ending import drop_call, jobs_of_calls

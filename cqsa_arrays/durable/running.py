@@ -8,8 +8,8 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 
 from ..storage import RawFile
+from ..storage.writing import zarr_output
 from ..storage.writing.partfile import is_taken
-from ..storage.zarr import output as zarr_output
 from ..system.disks import copy_file, remove_if_present, sync_directory
 from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError
 from . import ending

@@ -11,9 +11,9 @@ from ..engine.nan_sink import NanNote
 from ..planner import Plan
 from ..scoring.masking.base import Mask
 from ..storage import Layout, Output, OutputFile, check_target
-from ..storage.coordinates.variable import Variable
-from ..storage.dtypes import dtype_name
+from ..storage.base.dtypes import dtype_name
 from ..storage.integrity.coordinate_hash import coordinate_hash
+from ..storage.metadata.coordinate_variable import Variable
 from ..system.errors import DeviceMemoryError
 from .provenance.watch import InputWatch
 from .records.call_record import PassesRecord

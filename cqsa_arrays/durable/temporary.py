@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 
-from ..storage.writing.names import PART_SUFFIX, PASSES_SUFFIX
+from ..storage.base.output_names import PART_SUFFIX, PASSES_SUFFIX
 from ..storage.writing.path_limit import check_path_length
 from ..system.disks import is_in_use, mark_in_use
 from ..system.platforms import host

@@ -1,6 +1,6 @@
 """The engine runs a plan: loads inputs, keeps partial states, passes on finished rows. Start at ``executor.run``."""
 
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from .allocation import is_gpu_available, make_ready
 from .checkpoint import Checkpoint
 from .executor import RunReport, run

@@ -9,8 +9,8 @@ import numpy as np
 
 from ..kernels.cuda.failures import failures_on
 from ..planner import Plan
-from ..storage.halves import load_conversions
-from ..storage.inputs import Inputs
+from ..storage.base.halves import load_conversions
+from ..storage.sources.inputs import Inputs
 from ..system import maps
 from ..system.errors import DeviceError
 from ..system.gpu_capture import refuse_in_capture

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
-from ..storage.converted import unconverted
-from ..storage.inputs import Inputs
-from ..storage.key_vectors import along_keys
-from ..storage.reading.cache_space import release_heads_before
+from ..storage.libraries.key_vectors import along_keys
 from ..storage.reading.contiguous import mapped
+from ..storage.sources.converted import unconverted
+from ..storage.sources.inputs import Inputs
+from ..storage.writing.cache_space import release_heads_before
 from ..system.trace import span
 from .ahead import ReadAhead
 from .allocation import allocate

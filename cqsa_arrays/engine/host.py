@@ -20,8 +20,8 @@ from ..planner.protocols import Blocked
 from ..planner.symmetry import is_symmetric
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state, rows_of_state
-from ..storage.converted import unrepeated
-from ..storage.inputs import Inputs
+from ..storage.sources.converted import unrepeated
+from ..storage.sources.inputs import Inputs
 from ..system.arithmetic import round_up
 from ..system.maps import allocate
 from ..system.workers import Batch, Pool, Workers

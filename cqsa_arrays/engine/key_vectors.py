@@ -9,7 +9,7 @@ from ..kernels.selection import part_of
 from ..planner import Problem
 from ..planner.groups import ROWS
 from ..planner.kernel import InputBlock, Part
-from ..storage.inputs import PAIRS
+from ..storage.sources.inputs import PAIRS
 
 
 def kernel_parts(problem: Problem, part: Part) -> list[Part]:

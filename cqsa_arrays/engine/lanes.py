@@ -21,7 +21,7 @@ import numpy as np
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from ..system.maps import allocate
 from ..system.ordered import results_in_order
 from ..system.workers import Pool

@@ -13,7 +13,7 @@ from ..scoring.ranges import Range
 from ..storage import ArraySink, Sink
 from ..storage.grids.missing import UNPACKED_CELLS, MissingCells
 from ..storage.grids.source import PatchSource, patches_in
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from ..system.gpu_scope import is_cupy, scope_of
 
 

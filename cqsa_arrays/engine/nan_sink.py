@@ -13,7 +13,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import Sink
-from ..storage.scanning import flat_pieces
+from ..storage.base.scanning import flat_pieces
 
 
 class NanNote:

@@ -12,8 +12,8 @@ from ..kernels.base import StoredBlock, run_starts
 from ..planner import Plan
 from ..scoring.ranges import Range
 from ..storage import TokenSource
-from ..storage.halves import load_conversions
-from ..storage.source import PlainRuns
+from ..storage.base.halves import load_conversions
+from ..storage.sources.source import PlainRuns
 from ..system.errors import KernelError
 from ..system.lazy_loading import LazyModule, once
 from ..system.platforms import host

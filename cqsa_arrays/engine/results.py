@@ -13,7 +13,7 @@ from ..planner.memory_table import finishes_in_place, output_block_entries, outp
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state
 from ..storage import Sink
-from ..storage.rows import paged_pieces
+from ..storage.base.rows import paged_pieces
 from ..system.workers import Workers
 
 

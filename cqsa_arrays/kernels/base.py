@@ -43,8 +43,8 @@ class KeyBlock(NamedTuple):
 class StoredBlock:
     """Runs of elements that compiled code can read: at ``positions`` in a file, or in memory if ``descriptor`` is -1.
 
-    ``descriptor`` is a ``host.native_file``. ``widen`` is the address of a loop of ``storage.half_loops``, or 0. Call
-    ``count_read`` after the runs have been read.
+    ``descriptor`` is a ``host.native_file``. ``widen`` is the address of a loop of ``storage.base.half_loops``, or 0.
+    Call ``count_read`` after the runs have been read.
     """
 
     descriptor: int

@@ -15,7 +15,7 @@ from ..scoring.masking.condition import grid_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import DotProduct
 from ..storage import TokenSource
-from ..storage.pair_arrays import MAX_KEPT_ELEMENTS, PairArray, runs_of
+from ..storage.sources.pair_arrays import MAX_KEPT_ELEMENTS, PairArray, runs_of
 from .float_limits import FloatLimits, ScoreOverflows, base_underflow, float_limits, score_overflows
 from .summation import CompensatedLogSum
 

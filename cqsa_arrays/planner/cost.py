@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from ..kernels.cpu.tiles import MAX_ITEMS, PROBLEM_KEYS_PER_SEGMENT, SYMMETRIC_TILE_TOKENS
 from ..scoring.ranges import Range
-from ..storage.inputs import PAIRS
+from ..storage.sources.inputs import PAIRS
 from ..system.arithmetic import ceil_div
 from ..system.pickles import defaults_for_new_fields
 from .groups import COLUMNS, ROWS, WHOLE

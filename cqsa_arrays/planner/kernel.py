@@ -11,7 +11,7 @@ from ..kernels.base import KeyBlock, RowsDone, StoredBlock
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State
-from ..storage.inputs import MASKS
+from ..storage.sources.inputs import MASKS
 from .groups import Group
 
 # Returns the slots of a buffer of ``Reduction.workspace``, by its name.

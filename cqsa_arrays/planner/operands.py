@@ -7,8 +7,8 @@ from typing import Literal, NamedTuple
 
 from ..scoring.state_layout import Field
 from ..storage.grids.geometry import PatchGeometry
-from ..storage.inputs import MASKS as MASKS
-from ..storage.key_vectors import VectorChunks
+from ..storage.libraries.key_vectors import VectorChunks
+from ..storage.sources.inputs import MASKS as MASKS
 from ..system.pickles import defaults_for_new_fields
 
 # The inputs that commands and functions can name, if they have moved.

@@ -21,7 +21,7 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
 from ..skipping.order import Order
 from ..skipping.verdict import Verdict
-from ..storage.inputs import MASKS, PAIRS
+from ..storage.sources.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache
 from ..system.json_text import compact, plain
 from .groups import COLUMNS, ROWS, WHOLE

@@ -12,8 +12,8 @@ from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..scoring.state_layout import Field, State
 from ..skipping.verdict import Relevance
-from ..storage.inputs import Inputs
-from ..storage.layout import Layout
+from ..storage.base.layout import Layout
+from ..storage.sources.inputs import Inputs
 from ..system.devices import Gpu
 from .kernel import GpuCode, Slots
 from .sizes import Residency

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 
 from ..scoring.state_layout import Field, State
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from ..system.arithmetic import ceil_div
 from ..system.lazy_loading import preload
 from .kernel import HostKernel, Slots

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.attention import Attention
-from ..storage.inputs import Inputs
-from ..storage.pair_arrays import PairArray
+from ..storage.sources.inputs import Inputs
+from ..storage.sources.pair_arrays import PairArray
 from ..system.caches import lazy_attribute
 
 

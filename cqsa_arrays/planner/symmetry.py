@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..scoring.attention import Attention
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from .problem import Problem
 from .protocols import Compiled
 from .sizes import Residency

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from ..kernels.cpu.tiles import largest_scratch_bytes
 from ..scoring.attention import Attention
-from ..storage.inputs import PAIRS, Inputs
+from ..storage.sources.inputs import PAIRS, Inputs
 from .candidates import Candidate, cqs_candidate
 from .enumeration import head_groups, min_parts
 from .machine import Machine

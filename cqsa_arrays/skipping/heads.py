@@ -11,7 +11,7 @@ from ..scoring.masking.base import IntervalMask
 from ..scoring.masking.intervals import Window
 from ..scoring.ranges import Range
 from ..storage import HostSource, TokenSource
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from .arrangement import KEY_KINDS, QUERY_KINDS, Arrangement
 from .boxes import Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, StoredCloud

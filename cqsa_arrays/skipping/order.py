@@ -10,8 +10,8 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import ArraySink, OutputFile, RawFile, Sink
-from ..storage import rows as stored
-from ..storage.inputs import Inputs
+from ..storage.base import rows as stored
+from ..storage.sources.inputs import Inputs
 from ..system.gpu_scope import is_cupy, scope_of, to_host
 from ..system.lazy_loading import LazyModule
 from .permutation import PlacedRows, permuted

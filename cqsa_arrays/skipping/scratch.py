@@ -12,9 +12,9 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import Layout, RawFile, TokenSource, copy_elements
-from ..storage.dtypes import check_widening, dtype_name
-from ..storage.layout import Shape4
-from ..storage.rows import Rows
+from ..storage.base.dtypes import check_widening, dtype_name
+from ..storage.base.layout import Shape4
+from ..storage.base.rows import Rows
 from ..system.caches import lazy_attribute
 from ..system.disks import NO_ROOM_ERRNOS, has_free_space
 from ..system.errors import StorageError

@@ -11,7 +11,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import Layout, TokenSource, as_source
-from ..storage.inputs import MASKS, Inputs
+from ..storage.sources.inputs import MASKS, Inputs
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
 from .order import Order

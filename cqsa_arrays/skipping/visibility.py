@@ -18,7 +18,7 @@ from ..scoring.masking.intervals import PiecewiseMask, Window
 from ..scoring.masking.visible import resolved
 from ..scoring.ranges import Range
 from ..storage import HostSource, TokenSource, unconverted
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from .errors import NoSkipping
 from .reading import Head, read_block
 

@@ -45,9 +45,14 @@ MOVED = {
     "scoring.masks": "scoring.masking.intervals",
     "scoring.score": "scoring.scores.score",
     "scoring.visible": "scoring.masking.visible",
-    "storage.hdf5": "storage.disk_array",
+    "storage.coordinates.variable": "storage.metadata.coordinate_variable",
+    "storage.disk_array": "storage.opening.disk_array",
+    "storage.hdf5": "storage.opening.disk_array",
+    "storage.layout": "storage.base.layout",
     "storage.opened": "storage.opening.opened",
+    "storage.parts.placement": "storage.base.placement",
     "storage.stored": "storage.h5.stored",
+    "storage.stored_array": "storage.sources.stored_array",
 }
 # The present module of each name that has left a module, which does not import it.
 NAMES = {

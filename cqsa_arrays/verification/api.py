@@ -33,11 +33,11 @@ from ..planner.reduction import Reduction
 from ..planner.sample import HeadChoice
 from ..scoring.attention import Attention
 from ..storage import DiskArray, Locking, dataset_in, describe
-from ..storage.dtypes import SUPPORTED
+from ..storage.base.dtypes import SUPPORTED
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches, cells_of
-from ..storage.inputs import PAIRS
 from ..storage.integrity import coordinate_hash
+from ..storage.sources.inputs import PAIRS
 from ..system.earlier_releases import Quirks, misread_output_error
 from ..system.errors import ArgumentError
 from ..system.lost_threads import warns_of_lost_threads

@@ -13,9 +13,9 @@ from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
 from ..storage import as_array, check_comparable, check_open, is_on_gpu
 from ..storage.libraries.sliced import is_frame, sliceable
-from ..storage.libraries.views import element_shape, viewed_dataset
+from ..storage.metadata.advice import conversion_advice
+from ..storage.metadata.views import element_shape, viewed_dataset
 from ..storage.opening.adapters import refuse_file_names
-from ..storage.opening.advice import conversion_advice
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
 from .block_reading import BlockReader, block_reader

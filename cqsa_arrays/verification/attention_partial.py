@@ -23,7 +23,7 @@ from ..planner.symmetry import SYMMETRIC
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
-from ..storage.inputs import Inputs
+from ..storage.sources.inputs import Inputs
 from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text

@@ -11,12 +11,12 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import DiskArray, as_numpy, is_on_gpu, is_sliced, masked_slice
+from ..storage.base.tiles import Box, Shape, key_of, shape_of, usual_tile, whole
 from ..storage.boxes.copied import TemporaryCopy
-from ..storage.boxes.source import BoxSource
-from ..storage.boxes.tiles import Box, Shape, key_of, shape_of, usual_tile, whole
 from ..storage.libraries.chunk_shapes import decoded_chunks_of
 from ..storage.libraries.sliced import is_sparse, sliceable
-from ..storage.stored_array import HDF5_KINDS, JOINED
+from ..storage.sources.box_source import BoxSource
+from ..storage.sources.stored_array import HDF5_KINDS, JOINED
 from ..system.errors import ArgumentError
 
 # Blocks come from a temporary copy if each chunk would be decoded for more than this many of them.

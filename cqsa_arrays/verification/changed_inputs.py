@@ -12,8 +12,8 @@ from ..durable.provenance.earlier_columns import broadcast_column
 from ..durable.provenance.inputs import describe_input, part_differences
 from ..storage import DiskArray
 from ..storage.grids.patches import cells_of
-from ..storage.inputs import MASKS
-from ..storage.integrity.file_state import state_at
+from ..storage.lookup.file_state import state_at
+from ..storage.sources.inputs import MASKS
 from ..system.errors import CqsaError, StorageError
 from .attention_partial import PartialReport
 from .error_report import ErrorReport

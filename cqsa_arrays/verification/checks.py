@@ -26,9 +26,9 @@ from ..planner.sample import Expected, HeadChoice, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
-from ..storage.converted import RepeatedHeads
 from ..storage.grids.patches import Patches
-from ..storage.pair_arrays import runs_of
+from ..storage.sources.converted import RepeatedHeads
+from ..storage.sources.pair_arrays import runs_of
 from ..system.blas import without_blas_threads
 from .coverage import out_of
 from .gaps import Gaps

@@ -8,11 +8,11 @@ from dataclasses import replace
 import numpy as np
 
 from ..storage import DiskArray
-from ..storage.coordinates.finding import coordinates_of
+from ..storage.arguments.coordinates import coordinates_of
+from ..storage.arguments.dimensions import own_dimensions
 from ..storage.coordinates.joining import are_equal
-from ..storage.coordinates.variable import Variable
 from ..storage.grids.patches import Patches, cells_of
-from ..storage.metadata.dimensions import own_dimensions
+from ..storage.metadata.coordinate_variable import Variable
 from ..storage.metadata.times import NOT_A_TIME, counts_time, may_be_xarray_time
 from ..system.errors import StorageError
 

@@ -18,7 +18,7 @@ from ..durable import JobFolder, SavedLane, stored_request
 from ..durable.records.call_record import unfinished_passes
 from ..engine import Inputs
 from ..storage import TokenSource, dataset_in
-from ..storage.writing.names import PASSES_SUFFIX
+from ..storage.base.output_names import PASSES_SUFFIX
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Phrase
 from .checks import Computation, RowChoice, RowFilter, check_outputs, computation_of, every_row, sampled, with_rows

@@ -9,7 +9,7 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..storage.grids.boxes import boxes_of
 from ..storage.grids.source import BOX_ELEMENTS, PatchSource
-from ..storage.pair_arrays import runs_of
+from ..storage.sources.pair_arrays import runs_of
 from ..system.caches import lazy_attribute
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage.converted import ConvertedSource
 from ..storage.grids.source import PatchSource
+from ..storage.sources.converted import ConvertedSource
 from .gaps import Gaps
 
 # The number of elements that are gathered at once.

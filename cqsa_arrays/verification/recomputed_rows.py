@@ -21,8 +21,8 @@ from ..planner.protocols import Compiled, Verified
 from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_source
-from ..storage.inputs import PAIRS
-from ..storage.key_vectors import KeyVectors, has_key_pieces
+from ..storage.libraries.key_vectors import KeyVectors, has_key_pieces
+from ..storage.sources.inputs import PAIRS
 from .checks import Computation, Runs, StoredArrays, check_outputs, coarsest, row_count
 from .coverage import out_of
 from .gaps import Gaps

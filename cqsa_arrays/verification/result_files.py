@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from ..durable.provenance.finished import call_hash
 from ..storage import DiskArray
-from ..storage.stored_array import WHOLE_FILE
+from ..storage.sources.stored_array import WHOLE_FILE
 from ..storage.zarr import store as zarr_store
 from ..system.errors import ArgumentError, StorageError
 from ..system.wording import joined_words, type_phrase

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 
 from ..storage import DiskArray
-from ..storage.libraries.places import is_zarr_array, place_of_array
+from ..storage.arguments.places import is_zarr_array, place_of_array
 from ..storage.metadata.conventions import library_of
 from ..storage.opening.adapters import is_dataset
-from ..storage.stored_array import StoredArray
+from ..storage.sources.stored_array import StoredArray
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 

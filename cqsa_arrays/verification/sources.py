@@ -9,10 +9,10 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import LazyArray, TokenSource, as_source
-from ..storage.converted import ConvertedSource
-from ..storage.dtypes import BFLOAT16, SUPPORTED
+from ..storage.base.dtypes import BFLOAT16, SUPPORTED
 from ..storage.grids.source import KEYS, copy_lazy_arrays, patches_in, share_decoded_chunks
-from ..storage.inputs import Inputs
+from ..storage.sources.converted import ConvertedSource
+from ..storage.sources.inputs import Inputs
 from .patches import ReferenceKeyCells, ReferencePatches
 
 

@@ -11,8 +11,8 @@ import numpy as np
 
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import check_open
+from ..storage.arguments.pairing import axes_of, check_axes
 from ..storage.libraries.recomputation import watching_recomputation
-from ..storage.metadata.pairing import axes_of, check_axes
 from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_base_fields
 from ..system.units import counted

@@ -12,12 +12,12 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 import cqsa_arrays as cqsa
 from cqsa_arrays.planner import choose, spare
 from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.storage.base.tiles import key_of
 from cqsa_arrays.storage.boxes.copied import TemporaryCopy
-from cqsa_arrays.storage.boxes.tiles import key_of
 from cqsa_arrays.storage.h5.chunked import Hdf5Input
 from cqsa_arrays.storage.h5.deflate import ChunkInflater
-from cqsa_arrays.storage.reading import chunk_cache
-from cqsa_arrays.storage.reading.chunk_cache import ChunkCache
+from cqsa_arrays.storage.sources import chunk_cache
+from cqsa_arrays.storage.sources.chunk_cache import ChunkCache
 from cqsa_arrays.system import workers
 
 LONG_S = 60  # only ever waited for by a test that fails

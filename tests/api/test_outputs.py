@@ -22,7 +22,7 @@ from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.durable.workers.claims import Worker
 from cqsa_arrays.storage import InputSpec, make_inputs
-from cqsa_arrays.storage.libraries import overlap
+from cqsa_arrays.storage.base import overlap
 
 X = np.random.default_rng(0).standard_normal((2, 300, 8)).astype("float32")
 

@@ -29,9 +29,9 @@ from cqsa_arrays.plotting.figures import PlotError
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.storage import DiskArray, InputSpec, Layout, OpenedFile, dataset, describe
-from cqsa_arrays.storage.coordinates.variable import ExternalLabelsError, UnfitCoordinateError
+from cqsa_arrays.storage.coordinates.stored_labels import UnreadableLabelsError
+from cqsa_arrays.storage.metadata.coordinate_variable import ExternalLabelsError, UnfitCoordinateError
 from cqsa_arrays.storage.metadata.encoding import MissingIntegersError
-from cqsa_arrays.storage.metadata.stored_labels import UnreadableLabelsError
 from cqsa_arrays.system import errors
 from cqsa_arrays.verification.attention_partial import PartialReport, PlaceReport
 from cqsa_arrays.verification.attention_recomputation import PathComparison

@@ -15,7 +15,7 @@ from support.cases.engine_cases import open_files_below
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import open_job
-from cqsa_arrays.storage.coordinates import variable
+from cqsa_arrays.storage.metadata import coordinate_variable as variable
 
 TOKENS = 50
 CALLS = {

@@ -17,8 +17,7 @@ from cqsa_arrays.calls import prepare
 from cqsa_arrays.calls.large_reads import with_reads
 from cqsa_arrays.planner import enumeration
 from cqsa_arrays.planner import key_vectors as planned_vectors
-from cqsa_arrays.storage import key_vectors
-from cqsa_arrays.storage.libraries import recomputation
+from cqsa_arrays.storage.libraries import key_vectors, recomputation
 
 da = pytest.importorskip("dask.array")
 

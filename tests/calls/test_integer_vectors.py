@@ -14,7 +14,7 @@ from support.peak import added_by
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.main import main
-from cqsa_arrays.storage.key_vectors import KeyVectors
+from cqsa_arrays.storage.libraries.key_vectors import KeyVectors
 
 KEYS = 1500
 X = "x.npy"

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.key_vectors import PIECE_KEYS
+from cqsa_arrays.storage.libraries.key_vectors import PIECE_KEYS
 
 LONG = 2 * PIECE_KEYS + 50
 

@@ -18,7 +18,7 @@ from cqsa_arrays.calls import missing_values
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.distributed import attend
 from cqsa_arrays.durable import Share
-from cqsa_arrays.storage.dtypes import BFLOAT16
+from cqsa_arrays.storage.base.dtypes import BFLOAT16
 
 X = np.random.default_rng(0).standard_normal((40, 3))
 

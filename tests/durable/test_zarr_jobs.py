@@ -21,7 +21,7 @@ from cqsa_arrays.cli import main
 from cqsa_arrays.durable import running
 from cqsa_arrays.durable.workers import claims
 from cqsa_arrays.storage import InputSpec
-from cqsa_arrays.storage.zarr import output as zarr_output
+from cqsa_arrays.storage.writing import zarr_output
 
 CASE = Case("zarr", InputSpec(tokens=301, heads=1, head_dim=16, dtype="float32"), ("--chunks", "3", "--lanes", "2"))
 ATTEND = command(CASE, "-o", "out.zarr")

@@ -22,7 +22,7 @@ from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, as_source
-from cqsa_arrays.storage.converted import RepeatedHeads
+from cqsa_arrays.storage.sources.converted import RepeatedHeads
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
 

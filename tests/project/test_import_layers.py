@@ -117,6 +117,19 @@ def test_no_modules_import_each_other() -> None:
     TopologicalSorter(graph).prepare()  # raises CycleError, which lists the modules of a cycle
 
 
+def test_the_folders_of_storage_are_layers_in_the_order_of_the_map() -> None:
+    from_the_top = ["", *(folder[1] for folder in mapped_folders() if folder[0] == "storage" and folder[1:])]
+    depths = {}
+    graph = import_graph()
+    for module in graph:
+        top, *folders, _ = ["", module] if "." not in module else module.split(".")
+        if top == "storage":
+            depths[module] = from_the_top.index("".join(folders))
+    pairs = [(module, imported) for module in depths for imported in graph[module] if imported in depths]
+    assert [(module, imported) for module, imported in pairs if depths[imported] < depths[module]] == []
+    assert ("storage.h5.chunked", "storage.base.dtypes") in pairs  # it looks at something
+
+
 def test_forward_references_are_only_for_checkers() -> None:
     for module, imported in FORWARD_REFERENCES:
         source = ROOT.joinpath(*module.split(".")).with_suffix(".py").read_text(encoding="utf-8")

@@ -10,7 +10,7 @@ from support.cases.dense import assert_close, dense
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.segment_ids import RunsOfIds
-from cqsa_arrays.storage.boxes.tiles import key_of, split, whole
+from cqsa_arrays.storage.base.tiles import key_of, split, whole
 from cqsa_arrays.storage.opening import integer_blocks
 
 FORMS = [

@@ -18,7 +18,7 @@ from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from cqsa_arrays.skipping.visibility import Visibility
 from cqsa_arrays.storage import as_source
-from cqsa_arrays.storage.inputs import Inputs
+from cqsa_arrays.storage.sources.inputs import Inputs
 
 RELEVANCES = WEIGHTS, NORMALIZER, Relevance(None), Relevance(None, 12), Relevance(None, 30)
 

@@ -5,8 +5,8 @@ import platform
 import numpy as np
 import pytest
 
-from cqsa_arrays.storage import half_loops, halves
-from cqsa_arrays.storage.dtypes import BFLOAT16, copy_elements
+from cqsa_arrays.storage.base import half_loops, halves
+from cqsa_arrays.storage.base.dtypes import BFLOAT16, copy_elements
 from cqsa_arrays.system import machine_code
 from cqsa_arrays.system.llvm_target import target
 

@@ -13,9 +13,10 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.arguments import named_array
 from cqsa_arrays.calls.missing_values import is_finite
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, converted, key_vectors
+from cqsa_arrays.storage import as_source, converted
 from cqsa_arrays.storage.integrity.content import full_hash, sampled_hash, spread_hash
-from cqsa_arrays.storage.key_vectors import VectorChunks, along_keys, has_key_pieces
+from cqsa_arrays.storage.libraries import key_vectors
+from cqsa_arrays.storage.libraries.key_vectors import VectorChunks, along_keys, has_key_pieces
 
 KEYS = 20_000  # a sample has whole vectors only from 2^14 elements on
 

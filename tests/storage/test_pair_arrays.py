@@ -8,9 +8,10 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import LazyArray, as_source, pair_arrays
-from cqsa_arrays.storage.pair_arrays import PairArray
+from cqsa_arrays.storage import LazyArray, as_source
 from cqsa_arrays.storage.parts import sources
+from cqsa_arrays.storage.sources import pair_arrays
+from cqsa_arrays.storage.sources.pair_arrays import PairArray
 
 
 def in_hdf5(array, attributes=(), **keywords):

@@ -17,7 +17,7 @@ from cqsa_arrays import ArgumentError, BudgetError, Options
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
 from cqsa_arrays.storage.libraries.sliced import SlicedSource
-from cqsa_arrays.storage.reading import chunk_cache
+from cqsa_arrays.storage.sources import chunk_cache
 from cqsa_arrays.testing import check_input
 
 X = np.random.default_rng(0).standard_normal((300, 8), "f4")

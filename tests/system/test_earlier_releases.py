@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.stored_array import StoredArray
+from cqsa_arrays.storage.sources.stored_array import StoredArray
 from cqsa_arrays.system.earlier_releases import NO_QUIRKS, Quirks
 
 OF_NETCDF = {"ignores_unwritten_records", "ignores_implied_fills"}

@@ -16,7 +16,7 @@ from cqsa_arrays.calls.missing_values import FILL_ADVICE
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.spelling import message_for, spelling_of
 from cqsa_arrays.storage.grids.missing import CHANNELS_ADVICE
-from cqsa_arrays.storage.reading.disk_allowance import SCRATCH_ADVICE
+from cqsa_arrays.storage.sources.disk_allowance import SCRATCH_ADVICE
 from cqsa_arrays.system.errors import START_OVER, DeviceMemoryError, JobStopped, MissingArrayError
 from cqsa_arrays.system.wording import Call, Choice, Phrase
 

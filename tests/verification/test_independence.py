@@ -16,7 +16,7 @@ from cqsa_arrays.scoring.masking.head_masks import HeadMasks
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.bias import DistanceBias
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct, Score
-from cqsa_arrays.storage import halves
+from cqsa_arrays.storage.base import halves
 
 TOKENS = 300
 

@@ -18,7 +18,7 @@ from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
 from cqsa_arrays.storage import InputSpec, make_inputs
-from cqsa_arrays.storage.rawfile import RawFile
+from cqsa_arrays.storage.base.rawfile import RawFile
 from cqsa_arrays.system import ordered
 
 KEYS = 2503

@@ -9,7 +9,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.planner.sample import HeadChoice
-from cqsa_arrays.storage import pair_arrays
+from cqsa_arrays.storage.sources import pair_arrays
 from cqsa_arrays.verification.api import opened_inputs, verify_call
 from cqsa_arrays.verification.checks import sampled
 

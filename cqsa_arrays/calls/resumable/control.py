@@ -18,7 +18,7 @@ from ...durable.status import call_status
 from ...durable.workers.free_lanes import NO_WORK
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, Locking, describe, target_of
-from ...storage.writing.names import PASSES_SUFFIX
+from ...storage.base.output_names import PASSES_SUFFIX
 from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds

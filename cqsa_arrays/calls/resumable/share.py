@@ -24,7 +24,7 @@ from ...planner import Plan
 from ...planner.reduction import Reduction
 from ...scoring.attention import Attention
 from ...storage import target_of
-from ...storage.inputs import PAIRS
+from ...storage.sources.inputs import PAIRS
 from ...system.devices import Gpu, gpus
 from ...system.disks import absolute_path
 from ...system.errors import (

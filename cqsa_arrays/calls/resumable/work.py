@@ -36,7 +36,7 @@ from ...durable.workers.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
 from ...storage import TokenSource, dataset_in
-from ...storage.writing.names import JOB_SUFFIX, PASSES_SUFFIX
+from ...storage.base.output_names import JOB_SUFFIX, PASSES_SUFFIX
 from ...storage.writing.output import require_output_space
 from ...storage.writing.partfile import check_target
 from ...system.errors import OR_START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError

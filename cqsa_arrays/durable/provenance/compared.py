@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from ...storage.source import Source
+from ...storage.sources.source import Source
 from .inputs import Hints, KnownInput
 
 # For each array and hash, the inode and times with which the array last had that hash.

@@ -9,8 +9,8 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...storage import HostSource, TokenSource
-from ...storage.inputs import PAIRS
-from ...storage.source import Source
+from ...storage.sources.inputs import PAIRS
+from ...storage.sources.source import Source
 from .inputs import KnownInput
 
 

@@ -11,9 +11,9 @@ from typing import Any, NoReturn
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask
 from ...storage import Locking, describe
+from ...storage.info import output_attributes
 from ...storage.integrity import coordinate_hash
-from ...storage.opening.info import output_attributes
-from ...storage.zarr import output as zarr_output
+from ...storage.writing import zarr_output
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase

@@ -14,7 +14,7 @@ from ...planner.machine import Rates
 from ...storage import Layout
 from ...storage.libraries.sliced import SlicedInput
 from ...storage.metadata.conventions import library_of
-from ...storage.source import Source
+from ...storage.sources.source import Source
 from .inputs import KnownInput, array_key
 
 # Hashing is cheap if it takes at most this long, or this share of the job.

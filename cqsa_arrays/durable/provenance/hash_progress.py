@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 
 from ...engine.progress import ShareBar
-from ...storage.dtypes import SLICE_BYTES
+from ...storage.base.dtypes import SLICE_BYTES
 from ...storage.integrity.content import Check
-from ...storage.source import Source
+from ...storage.sources.source import Source
 from .inputs import KnownInput, array_key, with_full_hashes
 
 

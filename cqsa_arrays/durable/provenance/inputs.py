@@ -24,21 +24,21 @@ from ...engine import Inputs
 from ...planner import INPUTS, MASKS
 from ...planner.reduction import Reduction
 from ...storage import INTEGERS, SUPPORTED, DiskArray, Layout, TokenSource, part_statuses
+from ...storage.base.layout import MAX_FILE_RANK, NO_LAYOUT
 from ...storage.boxes.records import recorded_layout, recorded_shape, recorded_source
-from ...storage.boxes.source import BoxSource
 from ...storage.grids.geometry import PatchGeometry
 from ...storage.grids.patches import ARRAY
 from ...storage.grids.source import geometry_of, patches_in
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
-from ...storage.integrity.file_times import FileTime
-from ...storage.layout import MAX_FILE_RANK, NO_LAYOUT
 from ...storage.libraries.sliced import SlicedSource
+from ...storage.lookup.file_times import FileTime
 from ...storage.opening.references import parse_reference
 from ...storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
 from ...storage.parts.patterns import fixed_folder
 from ...storage.parts.sources import PartsInput
-from ...storage.source import Source
-from ...storage.stored_array import JOINED
+from ...storage.sources.box_source import BoxSource
+from ...storage.sources.source import Source
+from ...storage.sources.stored_array import JOINED
 from ...system.disks import absolute_path, can_name_a_file
 from ...system.earlier_releases import MARKS, NO_QUIRKS, Quirks
 from ...system.errors import START_OVER, ArgumentError, StorageError, as_storage_error

@@ -8,12 +8,12 @@ from functools import cache
 
 from ...engine import Inputs
 from ...storage import TokenSource
-from ...storage.inputs import PAIRS
-from ...storage.integrity.changes import files_behind
+from ...storage.arguments.changes import files_behind
 from ...storage.integrity.content import Check
-from ...storage.integrity.file_times import FileTime, file_times, modified_files, sync_files
-from ...storage.key_vectors import has_key_pieces
-from ...storage.source import Source
+from ...storage.libraries.key_vectors import has_key_pieces
+from ...storage.lookup.file_times import FileTime, file_times, modified_files, sync_files
+from ...storage.sources.inputs import PAIRS
+from ...storage.sources.source import Source
 from .compared import times_show_writes, was_compared
 from .inputs import Hints, KnownInput, describe_inputs, part_files
 

@@ -10,7 +10,7 @@ from ...scoring.attention import Attention
 from ...scoring.masking.condition import Condition
 from ...scoring.masking.intervals import Full
 from ...storage import DiskArray, describe
-from ...storage.inputs import MASKS
+from ...storage.sources.inputs import MASKS
 from ...system.errors import ArgumentError, CqsaError
 from .finished import read_call
 from .inputs import KnownInput, read_inputs

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from ...storage.writing.names import PASSES_SUFFIX
+from ...storage.base.output_names import PASSES_SUFFIX
 from ...system.disks import sync_directory
 from ...system.errors import OR_START_OVER, ArgumentError
 from ...system.platforms import host

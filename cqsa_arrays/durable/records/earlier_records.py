@@ -8,7 +8,7 @@ from typing import Any
 from ...planner.assignment import CYCLIC
 from ...planner.kernel import NUMBA
 from ...scoring.masking.base import Mask
-from ...storage.inputs import MASKS
+from ...storage.sources.inputs import MASKS
 from ...system.json_text import compact
 
 

@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ...storage import JOB_SUFFIX, describe
-from ...storage.writing.names import PASSES_SUFFIX
+from ...storage.base.output_names import PASSES_SUFFIX
 from ...storage.writing.path_limit import check_path_length
-from ...storage.zarr.output import LINKS, NEW_STORE, REPLACED_STORE
+from ...storage.writing.zarr_output import LINKS, NEW_STORE, REPLACED_STORE
 from ...system.atomic_files import refresh_names
 from ...system.disks import remove_if_present
 from ...system.errors import ArgumentError, StorageError, as_storage_error

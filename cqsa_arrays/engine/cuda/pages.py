@@ -17,9 +17,9 @@ from cupy.cuda import runtime
 from ...planner import Buffer, Group
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, TokenSource, unconverted
-from ...storage.converted import RepeatedHeads
 from ...storage.grids.boxes import whole_boxes
 from ...storage.grids.source import patches_in
+from ...storage.sources.converted import RepeatedHeads
 from ...system.gpu_scope import select_gpu
 from ..pages import BlockRanges, Blocks
 from .arena import Arena

@@ -13,7 +13,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from ...planner.patch_boxes import box_cells
 from ...scoring.ranges import Range
 from ...storage import TokenSource
-from ...storage.boxes.tiles import Box
+from ...storage.base.tiles import Box
 from ...storage.grids.boxes import boxes_of
 from ...storage.grids.source import PatchSource, copyable_patches
 from ...system.gpu_scope import select_gpu

@@ -23,7 +23,7 @@ from ...planner.sizes import MEMORY
 from ...planner.spare import without_large_staging
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.cupy_internals import cublas_handle
 from ...system.errors import DeviceError
 from ...system.gpu_scope import gpu_scope

@@ -21,8 +21,8 @@ from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import is_computed
-from ...storage.dtypes import dtype_name
-from ...storage.inputs import MASKS, Inputs
+from ...storage.base.dtypes import dtype_name
+from ...storage.sources.inputs import MASKS, Inputs
 from ...system.arithmetic import ceil_div
 
 

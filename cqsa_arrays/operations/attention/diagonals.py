@@ -14,7 +14,7 @@ from ...scoring.expressions.tree import nodes_of, of_tokens
 from ...scoring.masking.condition import grid_of, is_computed
 from ...scoring.masking.diagonals import Diagonals, diagonals_of, mask_obstacle
 from ...scoring.masking.grid import GridWindow
-from ...storage.inputs import MASKS, PAIRS
+from ...storage.sources.inputs import MASKS, PAIRS
 
 # In a line, the diagonal kernel gains by its lower cost for each row, so only with few keys and short vectors. A value
 # takes about four times as long as a coordinate of a key. The gain must also repay a plan, which a whole call avoids.

@@ -36,7 +36,7 @@ from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Causal, Full, Layers, Pieces, Window
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import NORMALIZER, WEIGHTED_SUMS, Relevance
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.lazy_loading import LazyModule
 from ..exact import exact_lse

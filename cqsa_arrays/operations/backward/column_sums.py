@@ -13,8 +13,8 @@ from ...planner.reduction import Input
 from ...planner.sizes import Residency
 from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field
-from ...storage.converted import RepeatedHeads
-from ...storage.inputs import Inputs
+from ...storage.sources.converted import RepeatedHeads
+from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div
 from ...system.lazy_loading import LazyModule
 from ..attention.reduction import MAX_DIM, statistics_fields

@@ -30,7 +30,7 @@ from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct, Score
 from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference, zarr_output
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.json_text import compact

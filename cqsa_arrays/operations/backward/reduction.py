@@ -26,7 +26,7 @@ from ...scoring.masking.condition import intervals_of
 from ...scoring.masking.head_masks import HeadMasks, head_masks
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import WEIGHTS
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.caches import plan_cache
 from ...system.errors import ArgumentError
 from ...system.lazy_loading import LazyModule

@@ -9,13 +9,13 @@ from ...durable import InputWatch, KnownInput
 from ...durable.provenance.compared import times_show_writes
 from ...durable.provenance.finished import written_time_ns
 from ...storage import Layout
-from ...storage.inputs import Inputs
+from ...storage.arguments.places import files_read_by
 from ...storage.integrity.content import sample_blocks
-from ...storage.integrity.file_times import file_times
 from ...storage.libraries.host import MappedInput
-from ...storage.libraries.places import files_read_by
+from ...storage.lookup.file_times import file_times
 from ...storage.metadata.conventions import library_of
-from ...storage.source import Source
+from ...storage.sources.inputs import Inputs
+from ...storage.sources.source import Source
 from ...system.errors import as_storage_error
 from ...system.library_internals import is_lazy_in_xarray
 from ...system.platforms import host

@@ -21,10 +21,10 @@ from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request
 from ...calls.unapplied_types import check_stored_values, check_vector_values
 from ...scoring.scores.score import Distance
+from ...storage.arguments.changes import ChangeWatch
+from ...storage.arguments.pairing import Axis
 from ...storage.grids.patches import Patches
-from ...storage.integrity.changes import ChangeWatch
 from ...storage.libraries.recomputation import watching_recomputation
-from ...storage.metadata.pairing import Axis
 from ...system.errors import ArgumentError
 from ...system.lost_threads import warns_of_lost_threads
 from ...system.units import counted

@@ -25,7 +25,7 @@ from ...scoring.masking.base import Mask
 from ...scoring.ranges import Range
 from ...skipping.order import Order
 from ...storage import DeviceSource, Layout, Output, TokenSource
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div, round_up
 from ...system.caches import clear_plan_caches
 from ...system.devices import Gpu

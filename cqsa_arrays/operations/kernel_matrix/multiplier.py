@@ -17,7 +17,7 @@ from ...engine import make_ready
 from ...scoring.ranges import Range
 from ...skipping.verdict import NORMALIZER, Relevance
 from ...storage import ArraySink, Layout, Output, TokenSource, copy_elements
-from ...storage.dtypes import block_rows
+from ...storage.base.dtypes import block_rows
 from ...system.caches import clear_plan_caches
 from ...system.devices import Gpu
 from ...system.errors import BudgetError

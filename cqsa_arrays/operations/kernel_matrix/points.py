@@ -10,7 +10,7 @@ from ...scoring.ranges import Range
 from ...skipping.reading import each_block, read_block
 from ...skipping.scratch import ScratchFile, ScratchSource
 from ...storage import HostSource, Layout, TokenSource
-from ...storage.dtypes import block_rows
+from ...storage.base.dtypes import block_rows
 from ...system.maps import allocate
 
 _ONLY_HEAD = (0, 0)

@@ -22,7 +22,7 @@ from ...calls.score_faults import nan_score_advice
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
 from ...storage import converted
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.cupy_internals import is_out_of_memory
 from ...system.devices import Gpu, resolve_device
 from ...system.errors import BudgetError, CopyThreadError, DeviceError, DeviceMemoryError, GpuKernelError, KernelError

@@ -9,7 +9,7 @@ import scipy
 from scipy.sparse import issparse
 from scipy.sparse.linalg import LinearOperator, aslinearoperator
 
-from ...storage.metadata.pairing import Axis, check_labels
+from ...storage.arguments.pairing import Axis, check_labels
 from ...system.wording import type_phrase
 from .vectors import check_vector_labels
 

@@ -11,9 +11,9 @@ import numpy as np
 from ...calls.arguments import compute_dtype
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, as_source, common_dtype, converted, like, unconverted
-from ...storage.dtypes import BFLOAT16, element_dtype
-from ...storage.metadata.pairing import Axis, axes_of, check_labels
-from ...storage.metadata.stored_labels import StoredLabels, UnreadableLabels, UnreadableLabelsError
+from ...storage.arguments.pairing import Axis, axes_of, check_labels
+from ...storage.base.dtypes import BFLOAT16, element_dtype
+from ...storage.coordinates.stored_labels import StoredLabels, UnreadableLabels, UnreadableLabelsError
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import gpu_scope, is_cupy
 

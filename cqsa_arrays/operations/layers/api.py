@@ -11,7 +11,7 @@ from typing import Any
 from ...calls.arguments import check_layout, checked_flag, checked_integer, shown
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
-from ...storage.libraries.tensors import refuse_unreadable
+from ...storage.metadata.tensors import refuse_unreadable
 from ...storage.opening.parameters import read_whole
 from ...system.errors import ArgumentError
 from ..entry import Array, Call, operation

@@ -29,9 +29,9 @@ from ...planner.sizes import Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage import INTEGERS, is_on_gpu
-from ...storage.converted import as_given
-from ...storage.inputs import Inputs
 from ...storage.libraries.wrappers import mask_of
+from ...storage.sources.converted import as_given
+from ...storage.sources.inputs import Inputs
 from ...system.blas import without_blas_threads
 from ...system.devices import Gpu, resolve_devices
 from ...system.earlier_releases import Quirks

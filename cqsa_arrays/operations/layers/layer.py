@@ -19,7 +19,7 @@ from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage import Layout, TokenSource
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.errors import ArgumentError
 from ...system.lazy_loading import LazyModule

@@ -11,7 +11,7 @@ import numpy as np
 from ...planner import Problem
 from ...planner.protocols import Verified
 from ...scoring.ranges import Range
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.errors import ArgumentError
 from ..blocks import ScratchAllocator
 from .layer import Layer, Shaped

@@ -22,7 +22,7 @@ from ...calls.prepare import checked_request
 from ...calls.request import Request
 from ...scoring.masking.condition import causal_offsets
 from ...scoring.recipes import has_labels
-from ...storage.metadata.matching import compare_head_labels
+from ...storage.arguments.matching import compare_head_labels
 from ...storage.opening.meanings import is_stored
 from ...storage.opening.parameters import read_whole
 from ...system.errors import ArgumentError

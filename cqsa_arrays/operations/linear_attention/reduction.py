@@ -21,7 +21,7 @@ from ...scoring.attention import Attention
 from ...scoring.masking.intervals import Causal, Full
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div
 from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu, describe_gpu

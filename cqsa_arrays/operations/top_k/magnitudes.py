@@ -11,8 +11,8 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct, Score
 from ...storage import HostSource, Shape4
-from ...storage.inputs import Inputs
 from ...storage.integrity.content import BLOCK_TOKENS, sample_blocks
+from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div
 from ...system.errors import ArgumentError
 

@@ -17,7 +17,7 @@ from ...scoring.ranges import Range
 from ...scoring.scores.score import Score
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import Relevance
-from ...storage.inputs import Inputs
+from ...storage.sources.inputs import Inputs
 from ...system.lazy_loading import LazyModule
 from ..tiled import TiledReduction
 from .cuda import TopKVariant

@@ -26,14 +26,14 @@ from ...system.arithmetic import ceil_div, round_up
 from ...system.errors import StorageError
 from ...system.platforms import host
 from ...system.workers import raise_if_dropped
-from ..rawfile import RawFile
-from ..reading.chunk_cache import temporary_file
-from ..reading.disk_allowance import DiskAllowance
-from ..reading.strides import in_c_order
-from ..source import NO_MAP, MapSupport
-from .source import BoxSource, WrappedBoxes
-from .strided import STAGE_BYTES, StridedArray
-from .tiles import MIN_TILE_BYTES, Box, Shape, enclosing, moved, shape_of, split, tile_shape, whole, within
+from ..base.rawfile import RawFile
+from ..base.strides import in_c_order
+from ..base.tiles import MIN_TILE_BYTES, Box, Shape, enclosing, moved, shape_of, split, tile_shape, whole, within
+from ..reading.strided_boxes import STAGE_BYTES, StridedArray
+from ..sources.box_source import BoxSource, WrappedBoxes
+from ..sources.chunk_cache import temporary_file
+from ..sources.disk_allowance import DiskAllowance
+from ..sources.source import NO_MAP, MapSupport
 
 # A band has runs of at least this many elements that are consecutive in the array, if the array has as many.
 MIN_RUN_ELEMENTS = 1 << 13

@@ -9,12 +9,12 @@ import numpy as np
 
 from ...system.gpu_capture import refuse_in_capture
 from ...system.gpu_scope import is_cupy, scope_of
-from ..dtypes import dtype_name
+from ..base.dtypes import dtype_name
+from ..base.overlap import share_elements
+from ..base.tiles import Box, key_of
 from ..libraries.host import WINDOW_BYTES, MappedInput
-from ..libraries.overlap import share_elements
-from ..source import COPIED
-from .source import BoxSource
-from .tiles import Box, key_of
+from ..sources.box_source import BoxSource
+from ..sources.source import COPIED
 
 
 class HostBoxes(BoxSource):

@@ -9,9 +9,9 @@ from itertools import islice
 import numpy as np
 
 from ...system.workers import Workers
-from .contiguous import ContiguousBoxes
+from ..reading.contiguous_boxes import ContiguousBoxes
+from ..sources.box_source import BoxSource
 from .memory import HostBoxes
-from .source import BoxSource
 
 # Further threads would mostly wait for the interpreter.
 MAX_THREADS = 4

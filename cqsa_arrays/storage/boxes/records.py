@@ -17,11 +17,11 @@ from typing import Any
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..dtypes import SLICE_BYTES
-from ..layout import LOGICAL_AXES, Layout, Shape4
+from ..base.dtypes import SLICE_BYTES
+from ..base.layout import LOGICAL_AXES, Layout, Shape4
+from ..base.tiles import Box, Shape, bounding_box, enclosing, intersection, shape_of, split, tile_shape, whole, within
+from ..sources.box_source import BoxSource
 from .copied import CopiedBoxes, TemporaryCopy
-from .source import BoxSource
-from .tiles import Box, Shape, bounding_box, enclosing, intersection, shape_of, split, tile_shape, whole, within
 
 # A sample has all of the axis "d". A last axis of more elements than this gets another letter, if one is free.
 MAX_SAMPLED_LENGTH = 1 << 14

@@ -9,11 +9,11 @@ import numpy as np
 
 from ...system.errors import ArgumentError
 from ...system.library_internals import xarray_contents
-from ..dtypes import copy_elements
+from ..base.dtypes import copy_elements
+from ..base.tiles import MIN_TILE_BYTES, Box, Shape, key_of, shape_of, split, tile_shape, usual_tile, within
 from ..libraries.host import is_mapped
 from ..libraries.sliced import CHUNK_COPIES, SlicedInput, is_frame, is_sparse
-from .source import BoxSource
-from .tiles import MIN_TILE_BYTES, Box, Shape, key_of, shape_of, split, tile_shape, usual_tile, within
+from ..sources.box_source import BoxSource
 
 # The copies of a slice that a library may hold while it makes it. nibabel has three while it scales the elements.
 SLICE_COPIES = 3

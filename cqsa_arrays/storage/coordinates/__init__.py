@@ -1,1 +1,1 @@
-"""The coordinates that an output file gets from its inputs. They are read and written block by block."""
+"""Read the coordinates and labels in a file block by block, join those of parts, and compare them."""

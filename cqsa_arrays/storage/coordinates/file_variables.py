@@ -14,20 +14,20 @@ import numpy as np
 
 from ...system.disks import absolute_path
 from ...system.errors import StorageError, raise_if_refused_thread
+from ..base.archives import READ_ERRORS
 from ..libraries.chunk_shapes import chunks_of
-from ..libraries.dataset_names import name_in_file
-from ..libraries.dataset_storage import attribute_names, has_external_files, is_virtual, prepare_properties
 from ..libraries.sliced import NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
+from ..lookup.inspection import Locking, opened
 from ..metadata import netcdf
 from ..metadata.conventions import dataset_behind, joined_variables, library_of
+from ..metadata.coordinate_variable import Key
+from ..metadata.dataset_names import name_in_file
+from ..metadata.dataset_storage import attribute_names, has_external_files, is_virtual, prepare_properties
 from ..metadata.encoding import Encoding, Undecoded, encoding_of
 from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
-from ..opening.archives import READ_ERRORS
-from ..opening.inspection import Locking, opened
-from ..stored_array import StoredArray
+from ..sources.stored_array import StoredArray
 from ..zarr import store as zarr_store
-from .variable import Key
 
 # HDF5 and netCDF keep the structure of a file in these attributes. They take longer to read than most coordinates.
 _STRUCTURE = ("CLASS", "NAME", "DIMENSION_LIST", "REFERENCE_LIST", "_Netcdf4Dimid", "_Netcdf4Coordinates")

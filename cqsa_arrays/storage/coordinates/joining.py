@@ -13,15 +13,23 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import CqsaError
-from ..metadata.labels import labels_agree
+from ..metadata.attached import is_same_projection
+from ..metadata.coordinate_variable import (
+    TEXT,
+    GridMapping,
+    Key,
+    UnfitCoordinateError,
+    Variable,
+    omitted_on_error,
+    warn_of_omission,
+)
 from ..metadata.quantities import Agreement, agreement
-from ..metadata.stored_labels import as_labels
+from ..metadata.storable import rebased, with_nan_for_missing_times
 from ..metadata.times import NOT_A_TIME, counts_time, longest_step_ns, time_unit
 from ..metadata.unit_names import split_origin
-from .attached import is_same_projection
-from .storable import rebased, with_nan_for_missing_times
-from .valid_range import Limit
-from .variable import TEXT, GridMapping, Key, UnfitCoordinateError, Variable, omitted_on_error, warn_of_omission
+from ..metadata.valid_range import Limit
+from .labels import labels_agree
+from .stored_labels import as_labels
 
 
 def joined_coordinates(parts: Iterable[tuple[str, Mapping[str, Variable]]], tokens: str) -> dict[str, Variable]:

@@ -19,11 +19,18 @@ from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError
 from ..libraries.sliced import NETCDF_LOCK, read_errors
 from ..metadata.conventions import MARKS, changes_values, is_mark, normalize
+from ..metadata.coordinate_variable import (
+    ExternalLabelsError,
+    Key,
+    UnfitCoordinateError,
+    Variable,
+    block_elements,
+    plain_value,
+)
 from ..metadata.encoding import Encoding, Undecoded, encoding_of
 from ..metadata.times import counts_time
+from ..metadata.valid_range import Limit, decoded_limits
 from .file_variables import FileVariable, enclosing_groups
-from .valid_range import Limit, decoded_limits
-from .variable import ExternalLabelsError, Key, UnfitCoordinateError, Variable, block_elements, plain_value
 
 # A coordinate of at most this many numbers is kept in memory, so that each of many parts is not opened again for it.
 MAX_KEPT_NUMBERS = 128

@@ -11,11 +11,11 @@ import numpy as np
 
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
-from ..dtypes import element_dtype
-from ..layout import Layout, stored_layout
-from ..opening.archives import open_data
-from ..opening.signatures import HDF5_SIGNATURE, first_bytes, refuse_other_format
-from ..stored_array import WHOLE_FILE, StoredArray
+from ..base.archives import open_data
+from ..base.dtypes import element_dtype
+from ..base.layout import Layout, stored_layout
+from ..base.signatures import HDF5_SIGNATURE, first_bytes, refuse_other_format
+from ..sources.stored_array import WHOLE_FILE, StoredArray
 from . import npy, npz, raw, safetensors
 from .array import FlatArray, FlatFile, missing_array
 from .shards import read_index, shard_of

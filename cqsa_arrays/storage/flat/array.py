@@ -11,7 +11,7 @@ import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import joined_words
-from ..opening.signatures import WRITE_AGAIN
+from ..base.signatures import WRITE_AGAIN
 
 # The elements of new arrays begin at multiples of this many bytes.
 ALIGNMENT = 4096

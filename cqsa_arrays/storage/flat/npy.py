@@ -19,8 +19,8 @@ from typing import IO
 import numpy as np
 
 from ...system.errors import StorageError
-from ..dtypes import BFLOAT16
-from ..stored_array import WHOLE_FILE
+from ..base.dtypes import BFLOAT16
+from ..sources.stored_array import WHOLE_FILE
 from .array import ALIGNMENT, MAX_AXES, FlatArray, FlatFile, NewFile, check_end, damaged, read_record, record_text
 from .raw import EXAMPLE as RAW_EXAMPLE
 

@@ -7,7 +7,7 @@ import zipfile
 from dataclasses import replace
 
 from ...system.errors import StorageError
-from ..opening.archives import ZIP_SIGNATURE, data_offset, open_archive
+from ..base.archives import ZIP_SIGNATURE, data_offset, open_archive
 from .array import FlatArray, FlatFile, check_end
 from .npy import read_header
 

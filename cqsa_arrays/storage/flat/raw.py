@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ...system.errors import ArgumentError
-from ..dtypes import INTEGERS, SUPPORTED
+from ..base.dtypes import INTEGERS, SUPPORTED
 from .array import FlatArray, check_end
 
 KIND = "raw"

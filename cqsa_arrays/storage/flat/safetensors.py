@@ -12,7 +12,7 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from ..dtypes import BFLOAT16
+from ..base.dtypes import BFLOAT16
 from .array import (
     ALIGNMENT,
     MAX_AXES,

@@ -6,7 +6,7 @@ import json
 import os
 
 from ...system.errors import StorageError
-from ..opening.signatures import refuse_other_format
+from ..base.signatures import refuse_other_format
 from .array import MAX_HEADER_BYTES, damaged, missing_array
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..boxes.tiles import Box, Shape
+from ..base.tiles import Box, Shape
 
 
 def boxes_of(cells: Range, grid: Shape, max_cells: int) -> Iterator[tuple[Range, Box]]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...system.pickles import defaults_for_new_fields
-from ..dtypes import SUPPORTED
+from ..base.dtypes import SUPPORTED
 
 Shape = tuple[int, ...]
 EDGES = ("reflect", "wrap")

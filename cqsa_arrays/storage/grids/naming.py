@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ..metadata.dimensions import is_generated, own_dimensions
+from ..arguments.dimensions import is_generated, own_dimensions
 from .patches import Patches
 
 

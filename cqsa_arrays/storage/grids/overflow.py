@@ -8,7 +8,7 @@ from functools import cache
 import ml_dtypes
 import numpy as np
 
-from ..dtypes import dtype_name
+from ..base.dtypes import dtype_name
 
 logger = logging.getLogger("cqsa_arrays")
 

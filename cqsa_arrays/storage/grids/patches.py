@@ -16,17 +16,17 @@ from ...scoring.masking.condition import as_mask
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
-from ..boxes.opening import open_boxes
-from ..boxes.source import BoxSource
-from ..disk_array import DiskArray
-from ..dtypes import element_dtype
-from ..flags import flags_error, refuse_flags
-from ..inputs import MASKS, PAIRS
-from ..layout import Layout
+from ..base.dtypes import element_dtype
+from ..base.layout import Layout
+from ..base.placement import Indices
+from ..base.selection import select
 from ..opening.adapters import is_dataset
-from ..parts.placement import Indices
-from ..reading.selection import select
-from ..source import SourceMaker
+from ..opening.boxes import open_boxes
+from ..opening.disk_array import DiskArray
+from ..sources.box_source import BoxSource
+from ..sources.flags import flags_error, refuse_flags
+from ..sources.inputs import MASKS, PAIRS
+from ..sources.source import SourceMaker
 from .column import marked
 from .geometry import PatchGeometry, shape_text
 from .source import KEYS, ROWS, PatchSource, copy_lazy_arrays

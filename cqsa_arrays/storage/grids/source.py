@@ -13,14 +13,14 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
+from ..base.dtypes import SUPPORTED, check_widening, dtype_name
+from ..base.layout import Layout
+from ..base.tiles import Box
 from ..boxes.copied import CopiedBoxes
-from ..boxes.source import BoxSource
-from ..boxes.tiles import Box
-from ..converted import ConvertedSource, as_booleans
-from ..dtypes import SUPPORTED, check_widening, dtype_name
 from ..integrity.content import Check, never_stop
-from ..layout import Layout
-from ..source import MapSupport, Source, TokenSource
+from ..sources.box_source import BoxSource
+from ..sources.converted import ConvertedSource, as_booleans
+from ..sources.source import MapSupport, Source, TokenSource
 from .boxes import boxes_of, largest_box
 from .edges import PaddedAxis, indices_inside
 from .gather import gather_patches

@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 from h5py import h5a, h5s, h5t
 
-from ..writing.names import is_storable_name
+from ..base.output_names import is_storable_name
 
 
 def write_attributes(target: h5py.HLObject, attributes: Mapping[str, object], *, is_netcdf: bool = False) -> None:

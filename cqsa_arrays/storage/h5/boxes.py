@@ -7,9 +7,9 @@ import math
 import h5py
 import numpy as np
 
-from ..boxes.source import BoxSource
-from ..boxes.tiles import Box, Shape, shape_of, tile_shape, usual_tile
-from ..stored_array import StoredArray
+from ..base.tiles import Box, Shape, shape_of, tile_shape, usual_tile
+from ..sources.box_source import BoxSource
+from ..sources.stored_array import StoredArray
 from .chunked import Hdf5Input
 from .strips import STRIP_BYTES
 

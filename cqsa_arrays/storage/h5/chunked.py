@@ -14,14 +14,14 @@ from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError
 from ...system.maps import allocate, heap_bytes
 from ...system.workers import raise_if_dropped, reusable_workers
-from ..boxes.tiles import tile_shape
-from ..dtypes import check_widening, copy_elements
-from ..rawfile import RawFile, coalesce
-from ..reading.chunk_cache import Box, is_tall
-from ..reading.chunk_grid import JOINED_BYTES, ChunkGrid
+from ..base.chunk_grid import JOINED_BYTES, ChunkGrid
+from ..base.dtypes import check_widening, copy_elements
+from ..base.rawfile import RawFile, coalesce
+from ..base.tiles import tile_shape
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
-from ..source import Source
-from ..stored_array import StoredArray
+from ..sources.chunk_cache import Box, is_tall
+from ..sources.source import Source
+from ..sources.stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
 from .deflate import chunk_inflater
 from .links import encoded, storage_errors

@@ -6,7 +6,7 @@ import h5py
 import numpy as np
 
 from ...system.errors import CqsaError
-from ..coordinates.variable import TEXT, Variable, warn_of_omission
+from ..metadata.coordinate_variable import TEXT, Variable, warn_of_omission
 from ..metadata.times import NOT_A_TIME
 from .attributes import write_attributes
 

@@ -10,13 +10,13 @@ import numpy as np
 from h5py import h5d, h5f, h5p, h5s, h5t
 
 from ...system.errors import as_storage_error
-from ..coordinates.attached import link_attributes, root_attributes
-from ..coordinates.variable import Variable, plain_value
-from ..dtypes import BFLOAT16
+from ..base.dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile
-from ..layout_attribute import layout_attributes
+from ..metadata.attached import link_attributes, root_attributes
+from ..metadata.coordinate_variable import Variable, plain_value
+from ..metadata.layout_attribute import layout_attributes
 from ..metadata.placeholders import DIMENSION_MARK, is_placeholder
-from ..stored_array import Output
+from ..sources.stored_array import Output
 from .attributes import write_attributes
 from .coordinates import write_coordinate
 from .links import H5PY_ERRORS

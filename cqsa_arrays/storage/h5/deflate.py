@@ -12,7 +12,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
 from ...system.library_internals import h5py_lock
-from ..reading.strides import compact_slices, copy_rows
+from ..base.strides import compact_slices, copy_rows
 from .chunkmap import has_written_chunks
 
 # HDF5's numbers of these filters.

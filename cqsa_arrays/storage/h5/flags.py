@@ -9,7 +9,7 @@ import numpy as np
 from h5py import h5t
 
 from ...system.text import as_text
-from ..dtypes import INTEGERS
+from ..base.dtypes import INTEGERS
 
 _BIT_FIELD_BYTES = (1, 2, 4, 8)
 

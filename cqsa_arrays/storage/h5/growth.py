@@ -9,7 +9,7 @@ from contextlib import nullcontext, suppress
 
 import h5py
 
-from ..stored_array import Flaw
+from ..sources.stored_array import Flaw
 from .file_path import path_of
 from .links import H5PY_ERRORS, External, SourceSearch, datasets, storage_errors
 from .slabs import open_for_reading

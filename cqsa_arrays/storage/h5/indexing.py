@@ -9,8 +9,8 @@ from typing import Any
 import h5py
 import numpy as np
 
-from ..parts.placement import Indices
-from ..reading.selection import select
+from ..base.placement import Indices
+from ..base.selection import select
 from .slabs import fills_unwritten, read_slab
 
 

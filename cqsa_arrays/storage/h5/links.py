@@ -13,9 +13,9 @@ from h5py import h5l, h5o
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.wording import Choice, joined_words
+from ..base.signatures import WRITE_AGAIN
 from ..metadata.conventions import refuse_group
 from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
-from ..opening.signatures import WRITE_AGAIN
 
 MAX_LINKS = 64
 MAX_NAMES = 20

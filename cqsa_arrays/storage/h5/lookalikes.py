@@ -18,9 +18,9 @@ import numpy as np
 from h5py import h5a, h5d, h5f, h5l, h5o, h5p
 
 from ...system.disks import absolute_path
-from ..libraries.dataset_storage import has_variable_length
 from ..metadata.conventions import changes_meaning
-from ..stored_array import StoredArray
+from ..metadata.dataset_storage import has_variable_length
+from ..sources.stored_array import StoredArray
 from .links import H5PY_ERRORS, decoded, encoded
 
 

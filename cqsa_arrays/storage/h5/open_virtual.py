@@ -8,8 +8,8 @@ import h5py
 import numpy as np
 
 from ...system.errors import StorageError
-from ..parts.placement import Indices, Runs
-from ..stored_array import StoredArray
+from ..base.placement import Indices, Runs
+from ..sources.stored_array import StoredArray
 from .file_path import DEFAULT_DRIVERS, status_at
 from .indexing import read_indices
 from .links import SourceSearch, storage_errors, virtual_prefix

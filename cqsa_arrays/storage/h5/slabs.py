@@ -18,11 +18,11 @@ from ...system.library_internals import h5py_lock
 from ...system.platforms import host
 from ...system.warn_once import warn_once
 from ...system.wording import Choice, Phrase
-from ..boxes.tiles import Box, intersection, key_of, moved, shape_of, split, within
+from ..base.signatures import refuse_other_format
+from ..base.strides import copy_rows
+from ..base.tiles import Box, intersection, key_of, moved, shape_of, split, within
 from ..flat import raw
 from ..metadata.netcdf import is_variable, unwritten_element
-from ..opening.signatures import refuse_other_format
-from ..reading.strides import copy_rows
 from .chunkmap import has_written_chunks
 from .strips import LONG_RUN_BYTES, PlainChunks, has_whole_rows, run_elements
 

@@ -12,11 +12,8 @@ from ...system.errors import ArgumentError, StorageError
 from ...system.units import counted
 from ...system.wording import Phrase
 from ..base.dtype_advice import dtype_advice
-from ..dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
-from ..layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
-from ..layout_attribute import stated_layout
-from ..libraries.dataset_names import name_in_file
-from ..libraries.dataset_storage import has_external_files, has_variable_length, storage_kind
+from ..base.dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
+from ..base.layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
 from ..metadata.conventions import (
     describe_encoding,
     layout_advice,
@@ -30,12 +27,15 @@ from ..metadata.conventions import (
     shown,
     stated_calendar,
 )
+from ..metadata.dataset_names import name_in_file
+from ..metadata.dataset_storage import has_external_files, has_variable_length, storage_kind
 from ..metadata.encoding import encoding_of, unapplied_type
+from ..metadata.layout_attribute import stated_layout
 from ..metadata.netcdf import netcdf_shape, scales_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
 from ..metadata.times import time_unit
-from ..stored_array import StoredArray
+from ..sources.stored_array import StoredArray
 from .file_path import DEFAULT_DRIVERS, path_of, status_at
 from .filters import missing_filters
 from .flags import flag_dtype, members_of

@@ -13,7 +13,7 @@ from itertools import product
 
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div, round_up
-from ..boxes.tiles import Box, Shape, shape_of, tile_shape
+from ..base.tiles import Box, Shape, shape_of, tile_shape
 
 # The largest strip. It stays in the processor's cache until it is copied to its place.
 STRIP_BYTES = 256 << 10

@@ -13,7 +13,7 @@ import numpy as np
 from h5py import h5s
 
 from ...system.errors import StorageError
-from ..parts.placement import Placement, Runs, whole
+from ..base.placement import Placement, Runs, whole
 from .links import External, decoded
 
 _SUBSTITUTION = re.compile("%([%b])")

@@ -14,7 +14,7 @@ import numpy as np
 
 from ...system.errors import StorageError
 from ...system.units import counted, format_bytes
-from ..boxes.tiles import Box, Shape, split, tile_shape, whole
+from ..base.tiles import Box, Shape, split, tile_shape, whole
 
 logger = logging.getLogger("cqsa_arrays")
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError, StorageError
-from .formats import MRC, format_of_file, open_unpacked
+from ..base.image_formats import MRC, format_of_file, open_unpacked
 from .image import ElementRun, Image, check_size, piece_elements, read_to_end
 
 logger = logging.getLogger("cqsa_arrays")

@@ -12,8 +12,8 @@ import nibabel
 import numpy as np
 from numpy.lib.recfunctions import structured_to_unstructured
 
-from ..boxes.tiles import key_of, whole
-from .formats import open_unpacked
+from ..base.image_formats import open_unpacked
+from ..base.tiles import key_of, whole
 from .image import ElementBox, Image, check_size, piece_elements, read_to_end, slabs
 
 # A CIFTI file is also a NIfTI-2 file, so it comes first, as in nibabel.load.

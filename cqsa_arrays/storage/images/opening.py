@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from ...system.errors import ArgumentError, CqsaError, StorageError, raise_if_refused_thread
 from ...system.lazy_loading import LazyModule
 from ...system.units import counted
-from ..opening.inspection import array_names
-from .formats import MRC, NIFTI, TIFF, ImageFormat, format_of_file, format_of_name, has_hdf5_signature
+from ..base.image_formats import MRC, NIFTI, TIFF, ImageFormat, format_of_file, format_of_name, has_hdf5_signature
+from ..lookup.inspection import array_names
 from .image import ElementBox, ElementRun, Image, SeriesChoice, stacked
 
 if TYPE_CHECKING:

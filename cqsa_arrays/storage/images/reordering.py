@@ -12,8 +12,8 @@ from typing import IO, NamedTuple
 
 import numpy as np
 
-from ..boxes.tiles import Box, intersection, shape_of, within
-from ..reading.strides import in_c_order
+from ..base.strides import in_c_order
+from ..base.tiles import Box, intersection, shape_of, within
 from .image import ElementBox, ElementRun, piece_elements, slabs
 
 

@@ -13,9 +13,9 @@ from deflate import crc32
 
 from ...scoring.ranges import Range
 from ...system.platforms import host
-from ..rawfile import CHECKSUM_BYTES
+from ..base.rawfile import CHECKSUM_BYTES
 from ..reading.contiguous import ContiguousInput
-from ..source import Source
+from ..sources.source import Source
 from .content import random_number
 
 # Up to this size all bytes are read, which takes about a millisecond. The files of one input share it.

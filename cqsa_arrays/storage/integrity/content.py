@@ -17,13 +17,13 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.maps import allocate
+from ..base.chunk_grid import ChunkGrid
+from ..base.layout import Layout, Shape4
 from ..boxes.records import RecordedAxes, hashed_dtype, head_digests, read_samples, recorded_layout, recorded_source
-from ..boxes.source import BoxSource
-from ..key_vectors import KeyVectors, has_key_pieces
-from ..layout import Layout, Shape4
-from ..reading.chunk_grid import ChunkGrid
+from ..libraries.key_vectors import KeyVectors, has_key_pieces
 from ..reading.chunked_tokens import ChunkedTokens
-from ..source import Source, TokenSource
+from ..sources.box_source import BoxSource
+from ..sources.source import Source, TokenSource
 
 BLOCKS = 64
 """Number of sampled blocks."""

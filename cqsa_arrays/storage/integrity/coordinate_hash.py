@@ -10,7 +10,7 @@ from hashlib import sha256
 import numpy as np
 
 from ...system.errors import CqsaError
-from ..coordinates.variable import TEXT, Variable
+from ..metadata.coordinate_variable import TEXT, Variable
 
 ATTRIBUTE = "coordinates_hash"
 

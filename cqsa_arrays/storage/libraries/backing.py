@@ -17,7 +17,7 @@ from ...system.library_internals import (
     xarray_wrapped,
 )
 from ..metadata.conventions import library_of
-from .views import viewed_dataset
+from ..metadata.views import viewed_dataset
 
 # An array whose file is closed or gone cannot be traced. It raises an error when it is read.
 _UNTRACEABLE = (KeyError, TypeError, ValueError, OSError)

@@ -8,8 +8,8 @@ from typing import Any
 
 from ...system.library_internals import is_lazy_in_xarray
 from ..metadata.conventions import library_of
+from ..metadata.views import element_shape
 from .backing import sliced_by_dask
-from .views import element_shape
 
 
 def decoded_chunks_of(array: Any) -> tuple[int, ...] | None:

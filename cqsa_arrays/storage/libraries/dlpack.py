@@ -18,8 +18,8 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.library_internals import torch_is_recording
 from ...system.wording import type_phrase
-from ..dtypes import BFLOAT16
-from .tensors import has_memory, refuse_unreadable
+from ..base.dtypes import BFLOAT16
+from ..metadata.tensors import has_memory, refuse_unreadable
 
 # DLPack's device types.
 HOST_DEVICES = (1, 3)  # ordinary and page-locked memory

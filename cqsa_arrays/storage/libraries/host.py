@@ -14,11 +14,11 @@ from ...system.arithmetic import round_up
 from ...system.caches import lazy_attribute
 from ...system.disks import absolute_path
 from ...system.maps import advise
-from ..dtypes import SLICE_BYTES, block_rows, check_widening, copy_elements
-from ..layout import Layout
-from ..reading.strides import compact_slices
-from ..source import COPIED, USED_IN_PLACE, MemorySource, PlainRuns, Source, TokenSource
-from .overlap import share_elements
+from ..base.dtypes import SLICE_BYTES, block_rows, check_widening, copy_elements
+from ..base.layout import Layout
+from ..base.overlap import share_elements
+from ..base.strides import compact_slices
+from ..sources.source import COPIED, USED_IN_PLACE, MemorySource, PlainRuns, Source, TokenSource
 
 WINDOW_BYTES = 2 << 20
 """Pages are released in units of this size. A page fault also maps the pages around it, up to a huge page if the page

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...system.library_internals import xarray_contents
-from ..dtypes import SUPPORTED, element_dtype
-from ..layout import Layout, parse_layout
+from ..base.dtypes import SUPPORTED, element_dtype
+from ..base.layout import Layout, parse_layout
 from ..metadata.conventions import is_read_by_xarray
 from ..metadata.encoding import encoding_of
 from .backing import backing_arrays

@@ -22,10 +22,13 @@ from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.library_internals import dask_prototype
 from ...system.platforms import host
 from ...system.wording import type_phrase
+from ..base.archives import READ_ERRORS
+from ..base.chunk_grid import ChunkGrid
 from ..base.dtype_advice import column_advice
-from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
-from ..key_vectors import has_key_pieces, piece_keys
-from ..layout import PAIR_INPUTS, Layout
+from ..base.dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
+from ..base.layout import PAIR_INPUTS, Layout
+from ..base.overlap import share_elements
+from ..metadata.advice import conversion_advice
 from ..metadata.conventions import (
     attributes_of,
     check_zero_fill,
@@ -39,12 +42,11 @@ from ..metadata.conventions import (
 )
 from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
-from ..opening.advice import conversion_advice
-from ..opening.archives import READ_ERRORS
-from ..reading.chunk_cache import PIECE_BYTES, Box, is_tall
-from ..reading.chunk_grid import ChunkGrid
+from ..metadata.tensors import refuse_unreadable
+from ..metadata.views import RowSliced, viewed_dataset
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
-from ..source import Source
+from ..sources.chunk_cache import PIECE_BYTES, Box, is_tall
+from ..sources.source import Source
 from .backing import backing_arrays
 from .blosc_chunks import with_checked_chunks
 from .changing_rows import refuse_changing_rows
@@ -52,12 +54,10 @@ from .chunk_shapes import chunks_of, only_divides, stored_chunks_of
 from .dask_arrays import computed, with_kept_locks
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
+from .key_vectors import has_key_pieces, piece_keys
 from .netcdf_cache import input_cache
-from .overlap import share_elements
 from .recomputation import kept_results_of, watch_for, within_spare_memory
-from .tensors import refuse_unreadable
 from .transposed import transposed_selection
-from .views import RowSliced, viewed_dataset
 from .wrappers import mask_of, without_unit
 
 # Memory that a library needs in addition to chunks.

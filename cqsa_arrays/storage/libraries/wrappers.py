@@ -12,7 +12,7 @@ from ...scoring.recipes import has_labels
 from ...system.library_internals import dask_prototype, xarray_contents
 from ..metadata.conventions import library_of
 from ..metadata.quantities import is_unit, stated_unit
-from .views import viewed_dataset
+from ..metadata.views import viewed_dataset
 
 # The attributes by which an array says more than its elements do.
 MEANINGS = frozenset(("mask", "unit", "units", "attrs"))

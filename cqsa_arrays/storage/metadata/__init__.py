@@ -1,1 +1,1 @@
-"""What arrays say about themselves: names of dimensions, labels, units, and the conventions of other programs."""
+"""What arrays say about themselves: units, times, encodings, coordinates, and the conventions of other programs."""

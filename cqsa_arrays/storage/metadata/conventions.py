@@ -20,11 +20,11 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.library_internals import h5netcdf_dataset, netcdf4_joined
 from ...system.wording import Choice, Phrase
-from ..layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
-from ..libraries.dataset_names import name_in_file
-from ..libraries.dataset_storage import has_sequences, has_variable_length
-from ..libraries.views import viewed_dataset
+from ..base.layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
+from .dataset_names import name_in_file
+from .dataset_storage import has_sequences, has_variable_length
 from .netcdf import DEFAULT_FILLS, prefilled_default
+from .views import viewed_dataset
 
 if TYPE_CHECKING:
     import h5py

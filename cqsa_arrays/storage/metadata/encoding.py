@@ -14,7 +14,7 @@ import numpy as np
 
 from ...system.errors import ArgumentError
 from ...system.pickles import defaults_for_new_fields
-from ..scanning import flat_pieces
+from ..base.scanning import flat_pieces
 from .conventions import (
     CF_MISSING,
     CF_SCALING,

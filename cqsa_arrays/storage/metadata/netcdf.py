@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from ..libraries.dataset_storage import has_sequences, is_virtual, prepare_properties
+from .dataset_storage import has_sequences, is_virtual, prepare_properties
 from .placeholders import is_placeholder
 
 DEFAULT_FILLS = {

@@ -6,7 +6,7 @@ from typing import Any
 
 from ...system.errors import ArgumentError
 from ...system.text import as_text
-from ..libraries.dataset_names import name_in_file
+from .dataset_names import name_in_file
 
 DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
 # A variable that has the name of such a dimension, but other dimensions, is stored with this prefix.

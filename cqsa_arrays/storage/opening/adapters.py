@@ -16,33 +16,33 @@ from ...scoring.recipes import has_labels
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
 from ...system.wording import type_phrase
-from ..converted import decoded
-from ..disk_array import DiskArray
-from ..dtypes import element_dtype
-from ..flags import refuse_boolean_parts, refuse_flags
-from ..layout import LAYOUTS, LSE_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
-from ..layout_attribute import stated_layout
+from ..base.archives import READ_ERRORS
+from ..base.dtypes import element_dtype
+from ..base.layout import LAYOUTS, LSE_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
 from ..libraries.dask_arrays import dask_array_in, loaded
-from ..libraries.dataset_storage import is_virtual
-from ..libraries.device import DeviceSource
 from ..libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
 from ..libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
 from ..libraries.host import HostSource, MemmapSource, base_memmap
 from ..libraries.labelled import labelled_source
 from ..libraries.sliced import SlicedSource, as_block, element_type, is_sliced, is_sparse, sliceable
-from ..libraries.tensors import refuse_unreadable
-from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
+from ..lookup.inspection import require_sources, with_sources
+from ..metadata.advice import conversion_advice
 from ..metadata.conventions import attributes_of, dataset_behind, library_of, missing_marks, refuse_nullable_column
+from ..metadata.dataset_storage import is_virtual
 from ..metadata.encoding import encoding_of
+from ..metadata.layout_attribute import stated_layout
 from ..metadata.netcdf import is_short
-from ..reading.array_reading import read_wanted
-from ..source import SourceMaker, TokenSource
-from ..stored_array import refuse_reversed_array
-from .advice import conversion_advice
-from .archives import READ_ERRORS
+from ..metadata.tensors import refuse_unreadable
+from ..metadata.views import viewed_dataset
+from ..sources.converted import decoded
+from ..sources.device import DeviceSource
+from ..sources.flags import refuse_boolean_parts, refuse_flags
+from ..sources.source import SourceMaker, TokenSource
+from ..sources.stored_array import refuse_reversed_array
+from .array_reading import read_wanted
 from .backing_checks import check_backing_datasets
-from .inspection import require_sources, with_sources
+from .disk_array import DiskArray
 from .named import refuse_parts
 from .references import names_files
 

@@ -8,10 +8,10 @@ from typing import Any
 from ...system.errors import ArgumentError
 from ..libraries.backing import backing_datasets, sliced_by_dask
 from ..libraries.blosc_chunks import check_backing_chunks
-from ..libraries.views import viewed_dataset
+from ..lookup.inspection import require_sources
 from ..metadata.conventions import library_of
 from ..metadata.netcdf import is_short
-from .inspection import require_sources
+from ..metadata.views import viewed_dataset
 
 
 def check_backing_datasets(array: Any, argument: str) -> None:

@@ -16,18 +16,18 @@ from typing import IO, Any
 import numpy as np
 
 from .. import flat
-from ..boxes.tiles import Box, key_of, split, tile_shape, whole
-from ..disk_array import DiskArray
+from ..base.archives import open_data
+from ..base.tiles import Box, key_of, split, tile_shape, whole
 from ..flat.array import FlatArray
 from ..libraries.chunk_shapes import decoded_chunks_of
 from ..libraries.sliced import LazyArray, read_errors, read_slice
+from ..lookup.inspection import require_sources
 from ..metadata.conventions import library_of
 from ..metadata.netcdf import netcdf_shape
-from ..stored_array import JOINED
+from ..sources.stored_array import JOINED
 from ..zarr import store as zarr_store
 from .adapters import check_open, is_dataset
-from .archives import open_data
-from .inspection import require_sources
+from .disk_array import DiskArray
 from .parameters import check_integers, hdf5_dataset, indirect_array, joined_along_tokens, read_whole
 from .references import resolve_reference
 

@@ -9,15 +9,15 @@ from typing import Any
 from ...scoring.meanings import Codes, Meaning
 from ...system.errors import ArgumentError
 from ...system.library_internals import dask_prototype
+from ..coordinates.columns import codes_of, refuse_masked_values
 from ..coordinates.file_variables import FileVariable, file_variable, opened_variable
-from ..disk_array import DiskArray
-from ..libraries.views import viewed_dataset
-from ..metadata.columns import codes_of, refuse_masked_values
 from ..metadata.conventions import library_of
 from ..metadata.quantities import dates_of
+from ..metadata.views import viewed_dataset
 from ..parts.categories import joined_codes
-from ..stored_array import HDF5_KINDS
+from ..sources.stored_array import HDF5_KINDS
 from ..zarr import store as zarr_store
+from .disk_array import DiskArray
 from .named import Opener
 from .parameters import indirect_array, units_of
 from .references import parse_reference

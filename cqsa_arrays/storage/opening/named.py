@@ -14,20 +14,20 @@ from typing import NamedTuple
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, CqsaError
 from ...system.wording import Advice, Phrase
-from ..disk_array import DiskArray, dataset_in
+from ..base.image_formats import TIFF, convert_advice, format_of_file
+from ..base.layout import TOKENS_FIRST, Layout
+from ..base.output_names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
+from ..base.signatures import is_hdf5
 from ..flat import raw
-from ..images.formats import TIFF, convert_advice, format_of_file
-from ..layout import TOKENS_FIRST, Layout
+from ..lookup.inspection import Locking, PartInspector, has_array, leads_to_array, naming_file
+from ..lookup.joining import joined
 from ..parts.bounds import with_unit_of_bounds
-from ..parts.joining import joined
 from ..parts.outputs import UNWANTED_MATCH_ADVICE, is_made_from, is_result, with_results_marked
 from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, matches, other_order
-from ..stored_array import JOINED, VIRTUAL, WHOLE_FILE, Flaw, StoredArray, refuse_reversed_array
-from ..writing.names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
+from ..sources.stored_array import JOINED, VIRTUAL, WHOLE_FILE, Flaw, StoredArray, refuse_reversed_array
 from ..zarr import store as zarr_store
-from .inspection import Locking, PartInspector, has_array, leads_to_array, naming_file
+from .disk_array import DiskArray, dataset_in
 from .references import Reference, only_name, parse_reference
-from .signatures import is_hdf5
 
 logger = logging.getLogger("cqsa_arrays")
 

@@ -15,11 +15,11 @@ from ...system.tables import html_table
 from ...system.units import format_bytes
 from ...system.wording import type_phrase
 from .. import flat
-from ..disk_array import DiskArray
+from ..lookup.inspection import Locking, input_names
 from ..parts.patterns import is_pattern
-from ..stored_array import WHOLE_FILE, StoredArray
+from ..sources.stored_array import WHOLE_FILE, StoredArray
 from ..zarr import store as zarr_store
-from .inspection import Locking, input_names
+from .disk_array import DiskArray
 from .named import Opener
 from .references import Reference, parse_reference
 

@@ -16,26 +16,26 @@ from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from .. import flat
 from ..base.dtype_advice import dtype_advice
-from ..disk_array import DiskArray
-from ..layout import Layout
-from ..libraries.dataset_storage import is_virtual
+from ..base.layout import Layout
+from ..base.signatures import is_hdf5
 from ..libraries.gpu_import import is_on_gpu
 from ..libraries.sliced import NETCDF_LOCK, is_sliced, read_errors, read_slice, read_values
-from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import mask_of, nested_arrays, unit_of
+from ..lookup.inspection import array_names, opened, require_sources
+from ..metadata.advice import number_advice
 from ..metadata.conventions import is_hdf5_text
+from ..metadata.dataset_storage import is_virtual
 from ..metadata.encoding import encoding_of
 from ..metadata.netcdf import netcdf_shape, read_padded
+from ..metadata.views import viewed_dataset
 from ..parts.patterns import is_pattern
-from ..stored_array import JOINED
+from ..sources.stored_array import JOINED
 from ..zarr import store as zarr_store
 from .adapters import as_array, check_open, is_dataset, refuse_file_names
-from .advice import number_advice
-from .inspection import array_names, opened, require_sources
+from .disk_array import DiskArray
 from .named import dataset as named_dataset
 from .named import refuse_parts
 from .references import parse_reference, resolve_reference
-from .signatures import is_hdf5
 
 
 def as_whole(value: Any, argument: str, allowed: Range, remedy: str) -> int:

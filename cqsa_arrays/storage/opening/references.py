@@ -7,12 +7,19 @@ from typing import NamedTuple
 
 from ...system.errors import ArgumentError
 from .. import flat
+from ..base.image_formats import (
+    convert_advice,
+    describe_pair,
+    format_of_file,
+    has_hdf5_signature,
+    is_gzipped,
+    pair_advice,
+)
+from ..base.signatures import refuse_other_format
 from ..flat.array import missing_array
-from ..images.formats import convert_advice, describe_pair, format_of_file, has_hdf5_signature, is_gzipped, pair_advice
+from ..lookup.inspection import Locking, array_names, has_array, hdf5_names
 from ..parts.patterns import is_pattern, matches
 from ..zarr import store as zarr_store
-from .inspection import Locking, array_names, has_array, hdf5_names
-from .signatures import refuse_other_format
 
 TRANSPOSE = ".T"
 

@@ -11,16 +11,16 @@ from typing import Any, NamedTuple
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from ...system.wording import Advice, Choice, Phrase
+from ..base.layout import LAYOUTS
 from ..coordinates.file_variables import file_variable, opened_variable
+from ..coordinates.labels import check_positions, first_unequal_labels, position_remark
 from ..coordinates.reading import Coordinates
-from ..layout import LAYOUTS
-from ..metadata.labels import check_positions, first_unequal_labels, position_remark
-from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_in_file, labels_of_axis
-from ..opening.inspection import Locking
-from ..stored_array import JOINED, StoredArray
+from ..coordinates.stored_labels import StoredLabels, identifiers_of_axis, labels_in_file, labels_of_axis
+from ..lookup.inspection import Locking
+from ..lookup.joining import layout_advice
+from ..sources.stored_array import JOINED, StoredArray
 from .categories import joined_codes
 from .coordinates import AxisPieces, JoinedCoordinate, Piece, joined_coordinate, pieces_by_axis
-from .joining import layout_advice
 
 logger = logging.getLogger("cqsa_arrays")
 

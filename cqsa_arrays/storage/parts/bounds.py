@@ -5,14 +5,14 @@ from __future__ import annotations
 import posixpath
 from dataclasses import replace
 
-from ..coordinates.attached import BOUNDS_ATTRIBUTES
 from ..coordinates.file_variables import opened_variable
 from ..coordinates.reading import Coordinates
-from ..coordinates.variable import plain_value
+from ..lookup.inspection import Locking
+from ..metadata.attached import BOUNDS_ATTRIBUTES
+from ..metadata.coordinate_variable import plain_value
 from ..metadata.quantities import stated_unit
 from ..metadata.times import counts_time, time_unit
-from ..opening.inspection import Locking
-from ..stored_array import HDF5_KINDS, StoredArray
+from ..sources.stored_array import HDF5_KINDS, StoredArray
 from ..zarr import store as zarr_store
 
 

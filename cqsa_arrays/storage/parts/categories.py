@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from ...scoring.meanings import Codes
 from ...system.errors import ArgumentError
+from ..coordinates.columns import codes_of
 from ..coordinates.file_variables import opened_variable
-from ..metadata.columns import codes_of
-from ..opening.inspection import Locking
-from ..stored_array import HDF5_KINDS, StoredArray
+from ..lookup.inspection import Locking
+from ..sources.stored_array import HDF5_KINDS, StoredArray
 from ..zarr import store as zarr_store
 
 

@@ -13,12 +13,12 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ..coordinates.file_variables import opened_variable
+from ..coordinates.labels import WINDOW, concatenated
 from ..coordinates.reading import Coordinates
-from ..metadata.labels import WINDOW, concatenated
-from ..metadata.stored_labels import StoredLabels, UnreadableLabels, identifiers_of_axis, labels_of_axis
-from ..opening.inspection import Locking
-from ..stored_array import StoredArray
-from .joining import placements_of
+from ..coordinates.stored_labels import StoredLabels, UnreadableLabels, identifiers_of_axis, labels_of_axis
+from ..lookup.inspection import Locking
+from ..lookup.joining import placements_of
+from ..sources.stored_array import StoredArray
 
 
 class Summary(NamedTuple):

@@ -10,16 +10,16 @@ from typing import NamedTuple
 import numpy as np
 
 from ...system.errors import CqsaError, StorageError
+from ..base.rawfile import RawFile
 from ..integrity.byte_samples import spread_offsets
 from ..integrity.content import BLOCK_TOKENS, BLOCKS, Check, full_hash, never_stop, sampled_hash, spread_hash
-from ..integrity.file_state import Change, FileState, state_at, with_part_samples
-from ..opening.inspection import Locking, inspect_array
-from ..rawfile import RawFile
-from ..source import Source
-from ..stored_array import JOINED, VIRTUAL, StoredArray
+from ..lookup.file_state import Change, FileState, state_at, with_part_samples
+from ..lookup.inspection import Locking, inspect_array
+from ..lookup.joining import Span, token_spans
+from ..lookup.origins import counted_from
+from ..sources.source import Source
+from ..sources.stored_array import JOINED, VIRTUAL, StoredArray
 from .bounds import with_unit_of_bounds
-from .joining import Span, token_spans
-from .origins import counted_from
 
 # A record has a hash for each part, so only its first 64 bits are kept.
 HASH_DIGITS = 16

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 from ...system.errors import CqsaError
 from ...system.wording import Advice, Phrase
 from .. import flat
-from ..coordinates.variable import plain_value
-from ..opening.inspection import Locking, opened
-from ..opening.signatures import is_hdf5
-from ..stored_array import Flaw, StoredArray
+from ..base.signatures import is_hdf5
+from ..lookup.inspection import Locking, opened
+from ..metadata.coordinate_variable import plain_value
+from ..sources.stored_array import Flaw, StoredArray
 from ..zarr import store as zarr_store
 
 UNWANTED_MATCH_ADVICE = Phrase.of(

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 
 from ...system.arithmetic import ceil_div
-from ..layout import Shape4
-from ..reading.chunk_cache import MIN_TOKENS
-from ..stored_array import StoredArray
-from .placement import Placement
+from ..base.layout import Shape4
+from ..base.placement import Placement
+from ..sources.chunk_cache import MIN_TOKENS
+from ..sources.stored_array import StoredArray
 
 # Tall boxes pass through a temporary file, which pays only if they are this many times as long as the usual ones.
 MIN_GAIN = 4

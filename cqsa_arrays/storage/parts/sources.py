@@ -18,17 +18,17 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
-from ..boxes.tiles import shape_of, tile_shape, within
-from ..dtypes import check_widening, copy_elements
-from ..reading.chunk_cache import Box, ChunkCache
-from ..reading.chunk_grid import ChunkGrid
+from ..base.chunk_grid import ChunkGrid
+from ..base.dtypes import check_widening, copy_elements
+from ..base.placement import Indices
+from ..base.tiles import shape_of, tile_shape, within
 from ..reading.chunked_tokens import copied_cell
 from ..reading.contiguous import mapped
-from ..reading.disk_allowance import DiskAllowance
-from ..source import MapSupport, Source, TokenSource
-from ..stored_array import StoredArray
+from ..sources.chunk_cache import Box, ChunkCache
+from ..sources.disk_allowance import DiskAllowance
+from ..sources.source import MapSupport, Source, TokenSource
+from ..sources.stored_array import StoredArray
 from .files import PartFiles
-from .placement import Indices
 from .source_chunks import tall_box
 
 # Parts that stay open between reads. A part that needs a library holds memory; a contiguous one only a descriptor.

@@ -8,9 +8,9 @@ from contextlib import closing
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..dtypes import check_widening, copy_elements
-from ..source import MapSupport, TokenSource
-from ..stored_array import StoredArray
+from ..base.dtypes import check_widening, copy_elements
+from ..sources.source import MapSupport, TokenSource
+from ..sources.stored_array import StoredArray
 from .files import PartFiles
 from .sources import JoinedInput, map_of_parts
 

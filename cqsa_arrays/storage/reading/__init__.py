@@ -1,1 +1,1 @@
-"""Read blocks and selections of an open array, contiguous or in chunks."""
+"""Read blocks and boxes of an open file, contiguous or in chunks."""

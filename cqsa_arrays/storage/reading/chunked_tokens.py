@@ -8,10 +8,10 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.arithmetic import round_up
-from ..layout import Shape4
-from ..source import TokenSource
-from .chunk_cache import MIN_TOKENS, Box, ChunkCache, Slab
-from .chunk_grid import ChunkGrid
+from ..base.chunk_grid import ChunkGrid
+from ..base.layout import Shape4
+from ..sources.chunk_cache import MIN_TOKENS, Box, ChunkCache, Slab
+from ..sources.source import TokenSource
 
 # A block goes through the cache if its chunks hold more than this many times its own elements.
 MAX_WASTE = 1.5

@@ -13,15 +13,15 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.maps import heap_bytes
 from ...system.platforms import host
-from ..boxes.strided import StridedArray
-from ..dtypes import SLICE_BYTES, check_widening, copy_elements
-from ..opening.archives import UnpackedFile
-from ..rawfile import RawFile
-from ..rows import RowRun, Rows
-from ..source import MapSupport, PlainRuns, Source, TokenSource
-from ..stored_array import StoredArray
+from ..base.archives import UnpackedFile
+from ..base.dtypes import SLICE_BYTES, check_widening, copy_elements
+from ..base.rawfile import RawFile
+from ..base.rows import RowRun, Rows
+from ..base.strides import MAX_GAP_BYTES, compact_slices
+from ..sources.source import MapSupport, PlainRuns, Source, TokenSource
+from ..sources.stored_array import StoredArray
 from .mapped import read_mapped
-from .strides import MAX_GAP_BYTES, compact_slices
+from .strided_boxes import StridedArray
 
 # A transposed read fills the vectors of this many tokens at a time, column by column, so that they stay in the cache.
 TRANSPOSED_TOKENS = 8192

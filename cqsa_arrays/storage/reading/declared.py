@@ -10,9 +10,9 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.disks import absolute_path
 from ...system.errors import StorageError
-from ..layout import Layout
-from ..source import MapSupport, SourceMaker, TokenSource
-from ..stored_array import Output, place_of
+from ..base.layout import Layout
+from ..sources.source import MapSupport, SourceMaker, TokenSource
+from ..sources.stored_array import Output, place_of
 from .contiguous import map_support, row_window_bytes
 
 

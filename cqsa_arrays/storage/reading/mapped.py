@@ -14,7 +14,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.platforms import host
-from ..rawfile import RawFile
+from ..base.rawfile import RawFile
 
 
 def read_mapped(file: RawFile, array: np.ndarray, position: int, window_bytes: int) -> None:

@@ -9,10 +9,10 @@ from contextlib import closing
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..boxes.contiguous import ContiguousBoxes
-from ..boxes.tiles import shape_of
-from ..parts.placement import Indices
-from ..stored_array import StoredArray
+from ..base.placement import Indices
+from ..base.tiles import shape_of
+from ..sources.stored_array import StoredArray
+from .contiguous_boxes import ContiguousBoxes
 
 # The largest box that is read for only some of its elements.
 MAX_SPARSE_BYTES = 64 << 10

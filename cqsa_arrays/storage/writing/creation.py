@@ -23,12 +23,12 @@ from ...system.errors import FREE_SPACE, START_OVER, CqsaError, StorageError
 from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
 from ...system.units import format_bytes
-from ..coordinates.variable import Variable
-from ..dtypes import SLICE_BYTES
+from ..base.dtypes import SLICE_BYTES
+from ..base.signatures import WRITE_AGAIN
 from ..flat import flat_file, npy, safetensors
 from ..flat.array import FlatArray, check_end
-from ..opening.signatures import WRITE_AGAIN
-from ..stored_array import Output
+from ..metadata.coordinate_variable import Variable
+from ..sources.stored_array import Output
 from .leftovers import needs_mark, write_mark
 
 if TYPE_CHECKING:

@@ -17,15 +17,15 @@ from ...scoring.ranges import Range
 from ...system.disks import mark_in_use, sync_directory
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
-from ..coordinates.variable import Variable
-from ..dtypes import NAMES, SUPPORTED, copy_elements
-from ..rawfile import RawFile
-from ..rows import JOINED_BYTES, Rows, paged_pieces
-from ..stored_array import Output
-from ..zarr import output as zarr_output
+from ..base.dtypes import NAMES, SUPPORTED, copy_elements
+from ..base.output_names import PART_SUFFIX
+from ..base.rawfile import RawFile
+from ..base.rows import JOINED_BYTES, Rows, paged_pieces
+from ..metadata.coordinate_variable import Variable
+from ..sources.stored_array import Output
+from . import zarr_output
 from .creation import contiguous_offsets, create_contiguous, extension_of, require_room
 from .leftovers import remove_leftover, remove_mark
-from .names import PART_SUFFIX
 from .partfile import check_netcdf_dtype, check_target
 
 

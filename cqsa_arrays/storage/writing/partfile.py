@@ -13,15 +13,15 @@ from ...system.disks import SEPARATORS, absolute_path, can_name_a_file
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Call, Choice, Phrase
-from ..dtypes import dtype_name
-from ..images.formats import format_of_file, format_of_name
-from ..zarr import output as zarr_output
-from ..zarr.output import is_zarr_name
+from ..base.dtypes import dtype_name
+from ..base.image_formats import format_of_file, format_of_name
+from ..base.output_names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..zarr.store import enclosing_store
+from . import zarr_output
 from .creation import FLAT_FORMATS, extension_of, is_netcdf_name
 from .leftovers import check_part
-from .names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from .path_limit import check_path_length
+from .zarr_output import is_zarr_name
 
 logger = logging.getLogger("cqsa_arrays")
 

@@ -13,7 +13,7 @@ from ...scoring.ranges import Range
 from ...system.disks import NO_ROOM_ERRNOS, has_free_space, is_local
 from ...system.errors import as_storage_error
 from ...system.platforms import host
-from ..rawfile import RawFile
+from ..base.rawfile import RawFile
 
 _INDEX = np.dtype(np.int32)
 # The memory for each box: the number of its slot, and the number of the box that is in a slot.

@@ -22,10 +22,10 @@ from ...system.errors import ArgumentError, as_storage_error
 from ...system.ordered import in_order, threads_for
 from ...system.units import format_bytes
 from ...system.wording import Choice, Phrase
-from ..dtypes import SUPPORTED, block_rows, copy_elements
-from ..layout import LAYOUTS, Layout, Shape4
-from ..rows import Rows
-from ..stored_array import Output
+from ..base.dtypes import SUPPORTED, block_rows, copy_elements
+from ..base.layout import LAYOUTS, Layout, Shape4
+from ..base.rows import Rows
+from ..sources.stored_array import Output
 from .creation import FLAT_FORMATS, NETCDF_EXTENSIONS, extension_of, require_room
 from .output import OutputFile
 from .partfile import note_image_name, target_of

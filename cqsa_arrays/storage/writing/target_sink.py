@@ -26,10 +26,10 @@ from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError, as_storage_error
 from ...system.wording import Choice
-from ..dtypes import copy_elements
+from ..base.dtypes import copy_elements
+from ..base.rows import JOINED_BYTES
 from ..grids.boxes import boxes_of
-from ..rows import JOINED_BYTES
-from ..stored_array import GridAxes, Output
+from ..sources.stored_array import GridAxes, Output
 from .slot_file import BOX_INDEX_BYTES, NoRoomError, SlotFile, open_slot_files
 from .targets import DiskTarget
 

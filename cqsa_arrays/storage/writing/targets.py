@@ -18,18 +18,18 @@ from ...scoring.ranges import Range
 from ...system.disks import has_free_space
 from ...system.errors import ArgumentError
 from ...system.platforms import host
-from ..dtypes import SLICE_BYTES
+from ..arguments.places import is_netcdf_variable, is_zarr_array, place_of_array
+from ..base.dtypes import SLICE_BYTES
+from ..base.rawfile import RawFile
+from ..base.strides import compact_slices
 from ..grids.missing import MissingCells
-from ..libraries.dataset_storage import has_external_files
 from ..libraries.host import WINDOW_BYTES, MappedPages, base_memmap
 from ..libraries.netcdf_cache import has_fixed_cache, limited_cache
-from ..libraries.places import is_netcdf_variable, is_zarr_array, place_of_array
 from ..libraries.sliced import LIBRARY_BYTES, NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
+from ..metadata.dataset_storage import has_external_files
 from ..metadata.netcdf import DEFAULT_FILLS
 from ..opening.adapters import check_open, is_dataset
-from ..rawfile import RawFile
-from ..reading.strides import compact_slices
 from ..zarr.store import enclosing_store
 from .creation import no_room_error, require_room
 from .netcdf_gaps import NetcdfGaps, marking_bytes

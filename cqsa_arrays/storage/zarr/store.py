@@ -20,14 +20,13 @@ from ...system.arithmetic import ceil_div
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, is_refused_thread, thread_error
 from ...system.library_internals import reset_zarr_loop_without_thread
+from ..base.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
+from ..base.dtypes import BFLOAT16, element_dtype
+from ..base.layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
+from ..base.signatures import first_bytes
 from ..boxes.sliced import SlicedBoxes
-from ..boxes.source import BoxSource
-from ..converted import decoded
-from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged, missing_array
 from ..integrity.content import BLOCKS
-from ..layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
-from ..layout_attribute import stated_layout
 from ..libraries.blosc_chunks import with_checked_chunks
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_errors, read_slice
@@ -39,12 +38,13 @@ from ..metadata.conventions import (
     stated_calendar,
 )
 from ..metadata.encoding import Encoding, encoding_of, unapplied_type
+from ..metadata.layout_attribute import stated_layout
 from ..metadata.quantities import stated_unit
 from ..metadata.times import time_unit
-from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
-from ..opening.signatures import first_bytes
-from ..source import Source, TokenSource
-from ..stored_array import WHOLE_FILE, StoredArray, attributes_time_ns
+from ..sources.box_source import BoxSource
+from ..sources.converted import decoded
+from ..sources.source import Source, TokenSource
+from ..sources.stored_array import WHOLE_FILE, StoredArray, attributes_time_ns
 from .version import require_zarr_3
 
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"

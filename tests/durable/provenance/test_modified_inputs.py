@@ -32,7 +32,7 @@ from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import InputWatch
-from cqsa_arrays.storage.integrity.file_times import FileTime, modified_files
+from cqsa_arrays.storage.lookup.file_times import FileTime, modified_files
 
 pytestmark = pytest.mark.usefixtures("here")
 TOKEN = unsampled_token()

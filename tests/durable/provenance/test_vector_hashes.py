@@ -9,7 +9,7 @@ from support.cases.key_vector_calls import choose_paging
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.provenance.inputs import Hints
-from cqsa_arrays.storage.key_vectors import KeyVectors
+from cqsa_arrays.storage.libraries.key_vectors import KeyVectors
 
 KEYS = 3000
 LANES = 3

@@ -20,12 +20,15 @@ from support.peak import added_by, cache_kernels
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments
 from cqsa_arrays.storage import as_source
-from cqsa_arrays.storage.boxes import copied, parts, sliced, strided, tiles
+from cqsa_arrays.storage.base import tiles
+from cqsa_arrays.storage.base.rawfile import RawFile
+from cqsa_arrays.storage.base.tiles import key_of, shape_of
+from cqsa_arrays.storage.boxes import copied, sliced
 from cqsa_arrays.storage.boxes.records import recorded_layout, recorded_shape
-from cqsa_arrays.storage.boxes.tiles import key_of, shape_of
 from cqsa_arrays.storage.h5 import chunked
 from cqsa_arrays.storage.integrity.content import full_hash, sampled_hash, spread_hash
-from cqsa_arrays.storage.rawfile import RawFile
+from cqsa_arrays.storage.parts import boxes as parts
+from cqsa_arrays.storage.reading import strided_boxes as strided
 from cqsa_arrays.system.errors import StorageError
 
 

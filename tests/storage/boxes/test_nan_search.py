@@ -7,7 +7,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage.boxes import nan_search
-from cqsa_arrays.storage.boxes.opening import open_boxes
+from cqsa_arrays.storage.opening.boxes import open_boxes
 
 
 @pytest.mark.parametrize("threads", [1, 2, 3])

@@ -28,8 +28,9 @@ from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import running
 from cqsa_arrays.durable.records.record_file import link_once
 from cqsa_arrays.storage import describe
-from cqsa_arrays.storage.coordinates import reading, variable
-from cqsa_arrays.storage.zarr import output as zarr_output
+from cqsa_arrays.storage.coordinates import reading
+from cqsa_arrays.storage.metadata import coordinate_variable as variable
+from cqsa_arrays.storage.writing import zarr_output
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*Zarr (V3|format 3) specification")
 OUTS = ["out.h5", "out.nc", "out.zarr"]

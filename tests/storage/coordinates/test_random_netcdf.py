@@ -12,8 +12,8 @@ import xarray
 from support.random_netcdf import CHOICES, as_netcdf4_reads, random_structure, write
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.coordinates.finding import coordinates_of
-from cqsa_arrays.storage.metadata.stored_labels import as_labels
+from cqsa_arrays.storage.arguments.coordinates import coordinates_of
+from cqsa_arrays.storage.coordinates.stored_labels import as_labels
 
 SEEDS = range(40)
 LIBRARIES = {"h5py": h5py.File, "h5netcdf": h5netcdf.File, "netCDF4": netCDF4.Dataset}

@@ -15,8 +15,8 @@ from support.command_line import environment
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import describe
-from cqsa_arrays.storage.libraries import dataset_storage
 from cqsa_arrays.storage.libraries.netcdf_cache import has_fixed_cache
+from cqsa_arrays.storage.metadata import dataset_storage
 
 X = normal((60, 4))
 

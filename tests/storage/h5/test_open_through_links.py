@@ -12,7 +12,7 @@ from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
-from cqsa_arrays.storage.libraries.dataset_names import name_in_file
+from cqsa_arrays.storage.metadata.dataset_names import name_in_file
 
 TOKENS = 60
 X = normal((TOKENS, 8), "f8")

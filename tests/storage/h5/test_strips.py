@@ -17,7 +17,7 @@ from support.peak import added_by
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, full_hash
-from cqsa_arrays.storage.boxes.tiles import intersection, key_of, shape_of
+from cqsa_arrays.storage.base.tiles import intersection, key_of, shape_of
 from cqsa_arrays.storage.h5 import chunked, slabs, strips
 
 MIB = 1 << 20

@@ -19,7 +19,7 @@ from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, dataset
 from cqsa_arrays.storage.h5 import chunkmap
 from cqsa_arrays.storage.h5.slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, METADATA_CACHE_BYTES, _split_axes, read_slab
-from cqsa_arrays.storage.opening.inspection import opened
+from cqsa_arrays.storage.lookup.inspection import opened
 from cqsa_arrays.system.platforms import host
 
 MIB = 1 << 20

@@ -16,9 +16,9 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, full_hash, sampled_hash
-from cqsa_arrays.storage.boxes.opening import open_boxes
 from cqsa_arrays.storage.h5 import chunked, slabs
 from cqsa_arrays.storage.integrity import content
+from cqsa_arrays.storage.opening.boxes import open_boxes
 
 X = normal((3000, 24))
 WRITTEN = 1200

@@ -17,8 +17,8 @@ from support.systems import needs_linux, needs_posix
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, Options, StorageError
 from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.storage.base.placement import Placement, PlacementIndex, Runs
 from cqsa_arrays.storage.h5 import indexing
-from cqsa_arrays.storage.parts.placement import Placement, PlacementIndex, Runs
 
 X = np.random.default_rng(0).standard_normal((40, 4), "f4")
 

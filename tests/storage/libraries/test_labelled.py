@@ -11,8 +11,8 @@ import xarray as xr
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run
 from cqsa_arrays.storage import HostSource, as_source
+from cqsa_arrays.storage.arguments import dimensions
 from cqsa_arrays.storage.libraries import labelled
-from cqsa_arrays.storage.metadata import dimensions
 
 WEIGHT = np.random.default_rng(0).normal(size=(5, 6)).astype("f4")
 CALLS = {

@@ -233,7 +233,7 @@ def test_a_frame_with_a_row_for_each_key():
 @pytest.mark.parametrize("labels", [pd.date_range("2020-03-01", periods=N), list("abcdef")], ids=["times", "text"])
 def test_coordinates_of_files(form, labels, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("cqsa_arrays.storage.metadata.labels.WINDOW", 2)
+    monkeypatch.setattr("cqsa_arrays.storage.coordinates.labels.WINDOW", 2)
     x = xarray.DataArray(normal((N, 3)), {"site": labels}, ("site", "feature"), "x")
     for name, array in {"k": x, "same": x, "reversed": x[::-1]}.items():
         array.to_netcdf(name) if form == "nc" else array.to_zarr(name, zarr_format=2)

@@ -14,7 +14,7 @@ import zarr
 from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.metadata.labels import WINDOW
+from cqsa_arrays.storage.coordinates.labels import WINDOW
 
 N = 6
 X = xarray.DataArray(

@@ -8,7 +8,7 @@ import pytest
 import xarray
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.metadata import labels as comparison
+from cqsa_arrays.storage.coordinates import labels as comparison
 
 N = 1000
 ORDER = np.arange(N)

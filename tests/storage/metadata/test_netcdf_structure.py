@@ -13,7 +13,7 @@ import xarray
 import zarr
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.coordinates.finding import coordinates_of
+from cqsa_arrays.storage.arguments.coordinates import coordinates_of
 from cqsa_arrays.storage.metadata.times import time_unit
 
 X = np.random.default_rng(0).standard_normal((6, 3))

@@ -15,7 +15,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run
 from cqsa_arrays.cli.main import main
 from cqsa_arrays.scoring.recipes import recipe_of
-from cqsa_arrays.storage.metadata import parameter_labels
+from cqsa_arrays.storage.arguments import parameter_labels
 
 COORDINATES = {"run": [3, 5], "head": [10, 30], "time": np.arange(6) * 10, "column": ["a", "b", "c"]}
 X = xarray.DataArray(np.random.default_rng(0).standard_normal((2, 2, 6, 3)), COORDINATES, name="x")

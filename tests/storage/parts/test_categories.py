@@ -17,7 +17,7 @@ from support.ray_stand_in import Ray
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import distributed
-from cqsa_arrays.storage.metadata import columns
+from cqsa_arrays.storage.coordinates import columns
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*zarr", "ignore:.*Zarr")
 X = np.random.default_rng(0).standard_normal((40, 4))

@@ -13,7 +13,7 @@ from support.cases.part_files import join_virtually
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.storage.metadata import labels, stored_labels
+from cqsa_arrays.storage.coordinates import labels, stored_labels
 from cqsa_arrays.storage.parts import coordinates
 
 VALUES = np.random.default_rng(0).standard_normal((24, 3))

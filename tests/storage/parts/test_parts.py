@@ -23,8 +23,8 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, Options, StorageError
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout, as_source
+from cqsa_arrays.storage.base.rawfile import RawFile
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
-from cqsa_arrays.storage.rawfile import RawFile
 from cqsa_arrays.storage.reading import contiguous
 from cqsa_arrays.system.platforms import host
 

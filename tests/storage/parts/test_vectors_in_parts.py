@@ -24,7 +24,7 @@ from cqsa_arrays.cli import main
 from cqsa_arrays.distributed import attend
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source
-from cqsa_arrays.storage.key_vectors import PIECE_KEYS, along_keys
+from cqsa_arrays.storage.libraries.key_vectors import PIECE_KEYS, along_keys
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*Zarr (V3|format 3) specification")
 KEYS = 900

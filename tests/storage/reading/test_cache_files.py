@@ -19,8 +19,8 @@ from cqsa_arrays.engine import executor
 from cqsa_arrays.storage import RawFile, as_source
 from cqsa_arrays.storage.grids.source import copied_arrays, copy_lazy_arrays
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
-from cqsa_arrays.storage.reading import disk_allowance
-from cqsa_arrays.storage.reading.cache_space import MARGIN_BYTES, leave_disk_space
+from cqsa_arrays.storage.sources import disk_allowance
+from cqsa_arrays.storage.writing.cache_space import MARGIN_BYTES, leave_disk_space
 from cqsa_arrays.system.platforms import host
 
 MIB = 1 << 20

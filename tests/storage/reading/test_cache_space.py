@@ -17,9 +17,9 @@ from cqsa_arrays.calls import disk_space, passes
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping.points import PointPass
-from cqsa_arrays.storage.reading.cache_space import MARGIN_BYTES, leave_disk_space
-from cqsa_arrays.storage.reading.chunk_cache import ChunkCache
-from cqsa_arrays.storage.reading.disk_allowance import DiskAllowance
+from cqsa_arrays.storage.sources.chunk_cache import ChunkCache
+from cqsa_arrays.storage.sources.disk_allowance import DiskAllowance
+from cqsa_arrays.storage.writing.cache_space import MARGIN_BYTES, leave_disk_space
 
 X = normal((8192, 64))
 CHUNK = 2048, 64

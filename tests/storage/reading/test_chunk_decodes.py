@@ -21,7 +21,7 @@ from cqsa_arrays import StorageError
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, sampled_hash
-from cqsa_arrays.storage.integrity import changes
+from cqsa_arrays.storage.arguments import changes
 from cqsa_arrays.verification import arrays
 
 ROWS = normal((24_000, 16))

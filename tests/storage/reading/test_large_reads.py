@@ -20,12 +20,12 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import large_reads
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, as_source, full_hash, sampled_hash
-from cqsa_arrays.storage.converted import converted
+from cqsa_arrays.storage.base.chunk_grid import JOINED_BYTES, ChunkGrid
 from cqsa_arrays.storage.h5.chunked import Hdf5Input
 from cqsa_arrays.storage.libraries.sliced import SlicedInput
 from cqsa_arrays.storage.metadata.encoding import Encoding
 from cqsa_arrays.storage.parts.sources import PlacedSource
-from cqsa_arrays.storage.reading.chunk_grid import JOINED_BYTES, ChunkGrid
+from cqsa_arrays.storage.sources.converted import converted
 
 SHORT = np.round(normal((300, 4, 16, 32)) * 8) / 8  # 1,200 sequences of 2 KiB, which int16 holds exactly
 DIMS = ("entry", "head", "token", "feature")

@@ -9,7 +9,7 @@ from support.cases.storage_files import normal
 from support.disks.lacking import refuse_maps
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.rawfile import RawFile
+from cqsa_arrays.storage.base.rawfile import RawFile
 
 X = normal((3, 3000, 16))
 KEYS = [

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from cqsa_arrays.storage.reading import strides
+from cqsa_arrays.storage.base import strides
 
 
 def test_in_c_order_with_random_strides(monkeypatch):

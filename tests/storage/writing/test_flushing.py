@@ -11,7 +11,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import Layout, Output, OutputFile
-from cqsa_arrays.storage.writing import flushing
+from cqsa_arrays.storage.base import flushing
 
 X = np.random.default_rng(0).standard_normal((3000, 8), "f4")
 

@@ -16,7 +16,7 @@ from cqsa_arrays.durable.records.journal import Journal
 from cqsa_arrays.planner import memory_table
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, Output
-from cqsa_arrays.storage.rawfile import RawFile
+from cqsa_arrays.storage.base.rawfile import RawFile
 from cqsa_arrays.storage.writing import target_sink
 from cqsa_arrays.storage.writing.targets import ArrayTarget, Hdf5Target, NetcdfTarget, ZarrTarget
 

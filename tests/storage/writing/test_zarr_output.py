@@ -18,7 +18,7 @@ from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import Layout, Output, OutputFile
-from cqsa_arrays.storage.zarr import output as zarr_output
+from cqsa_arrays.storage.writing import zarr_output
 
 pytestmark = pytest.mark.filterwarnings("error")
 X = np.random.default_rng(0).standard_normal((3, 101, 8)).astype("f4")

@@ -19,8 +19,8 @@ from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner import patch_boxes, spare, streaming
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage.converted import ConvertedSource
 from cqsa_arrays.storage.grids.source import copyable_patches
+from cqsa_arrays.storage.sources.converted import ConvertedSource
 from cqsa_arrays.system.workers import reusable_workers
 from support.cases.patch_cases import random_patches
 

@@ -9,7 +9,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.engine import executor
 from cqsa_arrays.engine.allocation import allocate
 from cqsa_arrays.planner import enumeration
-from cqsa_arrays.storage import key_vectors
+from cqsa_arrays.storage.libraries import key_vectors
 
 OPERATIONS = ("attention", "statistics", "log_sum_exp", "top_k", "column_sums", "attention_backward")
 OTHER_MASKS = ("none", "causal", "window", "segments", "lengths", "pairs", "column", "function", "either", "grid")

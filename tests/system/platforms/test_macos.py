@@ -40,7 +40,7 @@ def undefined_symbols_on_macos():
     """Return the C functions that each kernel calls. The kernels are those that calls on this machine ask for."""
     from cqsa_arrays.kernels.cpu import code
     from cqsa_arrays.kernels.cpu.tiles import tile_for
-    from cqsa_arrays.storage import half_loops
+    from cqsa_arrays.storage.base import half_loops
     from cqsa_arrays.system import llvm_target, machine_code
 
     kernels = []

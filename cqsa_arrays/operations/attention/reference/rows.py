@@ -26,8 +26,8 @@ from ....scoring.masking.base import Mask, joined
 from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....scoring.scores.score import Score
-from ....storage.pair_arrays import MAX_KEPT_ELEMENTS, PairArray
 from ....storage.reading.contiguous import ContiguousInput
+from ....storage.sources.pair_arrays import MAX_KEPT_ELEMENTS, PairArray
 from ....system.blas import without_blas_threads
 from ....system.errors import ArgumentError
 from ....system.lazy_loading import LazyModule

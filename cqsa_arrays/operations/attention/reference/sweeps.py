@@ -16,7 +16,7 @@ from ....scoring.attention import Attention
 from ....scoring.definitions import in_intervals, meets_condition, scores_of
 from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
-from ....storage.pair_arrays import PairArray
+from ....storage.sources.pair_arrays import PairArray
 from ....system.blas import single_threaded_blas_here
 from ....system.ordered import in_order
 from ...exact import VisibleKeys, finite

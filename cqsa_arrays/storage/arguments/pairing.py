@@ -1,0 +1,72 @@
+"""Refuse arrays that are paired by position, if their names or labels contradict that.
+
+``matching`` reorders the inputs of an operation by their labels. Functions that cannot do so call these instead.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from ...system.errors import ArgumentError
+from ...system.wording import Phrase
+from ..coordinates.labels import are_positions, check_levels, check_positions, comparing
+from ..libraries.sliced import is_frame
+from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
+
+
+class Axis(NamedTuple):
+    """The ``name`` of a dimension, and its ``labels``: a pandas index or ``StoredLabels``. Either may be None."""
+
+    name: Any = None
+    labels: Any = None
+
+
+def axes_of(array: Any) -> list[Axis]:
+    """Return each axis of ``array``; no axes if it has neither names nor labels."""
+    if is_frame(array):
+        return [Axis(None, labels) for labels in indexes_of(array)]
+    names = dimension_names(array)
+    if not names:
+        return []
+    labels = indexes_of(array) or stored_labels_of(array) or [None] * len(names)
+    return [Axis(*pair) for pair in zip(names, labels, strict=True)]
+
+
+def check_labels(
+    axis: Axis, partner_axis: Axis, argument: str, partner: str, remedy: str | Phrase = "", *, of_features: bool = False
+) -> None:
+    """Raise ArgumentError if the labels of an axis of ``argument`` contradict those of the axis of ``partner``.
+
+    Axes without labels, or of different lengths, are not compared. A ``remedy`` replaces the usual advice.
+    """
+    if axis.labels is None or partner_axis.labels is None or len(axis.labels) != len(partner_axis.labels):
+        return
+    if _is_default_index(axis, partner_axis) or _is_default_index(partner_axis, axis):
+        return
+    try:
+        with comparing(argument, partner):
+            check_levels(axis.labels, partner_axis.labels, argument, partner)
+            check_positions(axis.labels, partner_axis.labels, argument, partner, of_features=of_features)
+    except ArgumentError as error:
+        raise error.with_remedy(remedy or error.remedy) from None
+
+
+def _is_default_index(axis: Axis, other: Axis) -> bool:
+    """Whether ``axis`` has the default index of pandas, which is no label beside a dimension of xarray or a file."""
+    return axis.name is None and other.name is not None and are_positions(axis.labels)
+
+
+def check_axes(axes: list[Axis], partner_axes: list[Axis], argument: str, partner: str, remedy: str = "") -> None:
+    """Like ``check_labels``, for all axes of two arrays. A dimension in two different places is a contradiction too."""
+    if len(axes) != len(partner_axes):
+        return
+    names = tuple(axis.name for axis in axes)
+    partner_names = tuple(axis.name for axis in partner_axes)
+    for name, partner_name in zip(names, partner_names, strict=True):
+        if name is not None and name != partner_name and name in partner_names and not is_generated(name):
+            remedy = remedy or "Transpose one of the two, or pass its .values to pair them by position."
+            expected = f"the order of {partner}, {partner_names}"
+            sentence = f"it has the dimensions {names}, but {partner} has {partner_names}"
+            raise ArgumentError(argument, f"the dimensions {names}", expected, remedy, sentence=sentence)
+    for axis, partner_axis in zip(axes, partner_axes, strict=True):
+        check_labels(axis, partner_axis, argument, partner, remedy)

@@ -1,0 +1,74 @@
+"""The attributes that state the layout of an array in HDF5 or Zarr.
+
+The attribute ``layout`` is the user's, and always holds. xarray and NCO copy attributes when they transpose a variable,
+so an output has a record of its layout and its axes instead, which lapses when these move. Programs have long read
+``layout`` from plain HDF5 outputs, so these also have that attribute, as a copy that lapses with the record.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ..base.layout import DEFAULT_LAYOUTS, Layout
+from .coordinate_variable import plain_value
+
+logger = logging.getLogger("cqsa_arrays")
+
+RECORD = "cqsa_layout"
+
+
+def layout_attributes(
+    layout: str | None, dimensions: Sequence[str], shape: Sequence[int], *, is_plain_hdf5: bool
+) -> dict[str, str]:
+    """Return the attributes that state the ``layout`` of an output, if it has one. ``dimensions`` may be empty."""
+    if layout is None:
+        return {}
+    record = {"layout": layout, "dimensions": list(dimensions), "shape": list(map(int, shape))}
+    if not is_plain_hdf5:
+        return {RECORD: json.dumps(record)}
+    if not dimensions and not Layout(layout).tokens_outside_heads:
+        return {"layout": layout}
+    return {"layout": layout, RECORD: json.dumps({**record, "has_copy": True})}
+
+
+def stated_layout(
+    attributes: Mapping[str, Any], dimensions: Sequence[str] | None, shape: Sequence[int], location: str
+) -> Any:
+    """Return the layout that the ``attributes`` of an array state, of any type; None if they state none that holds."""
+    stated = attributes.get("layout")
+    if RECORD not in attributes:
+        return stated
+    try:
+        record = json.loads(plain_value(attributes[RECORD]))
+        recorded = str(record["layout"])
+        is_copy = "has_copy" in record and str(plain_value(stated)) == recorded
+        if stated is not None and not is_copy:
+            return stated
+        if not _have_moved(record["dimensions"], record["shape"], dimensions, shape):
+            return recorded
+    except (ValueError, TypeError, LookupError, RecursionError):  # a damaged record
+        return stated
+    default = DEFAULT_LAYOUTS.get(len(shape))
+    if default is not None and len(recorded) == len(shape) and recorded != default.name:
+        remedy = f"delete the attribute {RECORD} and set layout" if is_copy else "set the attribute layout"
+        logger.warning(
+            "%s was transposed after it was written in the layout %r, so its dimensions (%s) are read as %s. To read"
+            " them in another way, pass layout, or %s",
+            location, recorded, ", ".join(dimensions or ()), default.axes, remedy,
+        )  # fmt: skip
+    return None
+
+
+def _have_moved(old_names: list[str], old_shape: list[int], names: Sequence[str] | None, shape: Sequence[int]) -> bool:
+    """Whether axes were added, dropped or transposed. If they were also renamed, only their lengths can tell."""
+    if len(old_shape) != len(shape):
+        return True
+    if names is None:  # xarray and NCO name the dimensions of what they write
+        return False
+    kept = [name for name in names if name in old_names]
+    if any(names.index(name) != old_names.index(name) for name in kept):
+        return True
+    return len(kept) < len(names) - 1 and list(shape) != old_shape and sorted(shape) == sorted(old_shape)
