@@ -11,9 +11,8 @@ from typing import Any
 import numpy as np
 
 from .scoring.scores.score import Distance
-from .storage import as_floats
+from .storage import as_floats, describe_argument
 from .storage.arguments.parameter_labels import keeps_all_labels
-from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 from .system.wording import type_phrase
@@ -121,7 +120,7 @@ def _distance(kind: str, bandwidth: Any) -> Distance:
     # Fast, because a loop may make a score for each call.
     if type(bandwidth) is float and _MIN_BANDWIDTH <= bandwidth <= _MAX_BANDWIDTH:
         return Distance(kind, (bandwidth,))
-    return Distance(kind, _bandwidths(bandwidth), units=tuple(units_of(bandwidth, "bandwidth")))
+    return Distance(kind, _bandwidths(bandwidth), units=tuple(describe_argument(bandwidth, "bandwidth").units))
 
 
 def _bandwidths(given: Any) -> tuple[float, ...]:

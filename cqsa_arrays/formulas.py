@@ -13,10 +13,9 @@ from .scoring.expressions.tracing import trace_condition
 from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
-from .storage import as_floats, read_whole
+from .storage import as_floats, describe_argument
+from .storage.arguments.meanings import meaning_of, refuse_missing_entries
 from .storage.arguments.parameter_labels import kept_axes
-from .storage.opening.meanings import meaning_of, refuse_missing_entries
-from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
@@ -59,14 +58,14 @@ def table(values: Any) -> Table:
     >>> bool(np.allclose(out, cqsa.attention(q, k, v, bias=cqsa.alibi([0.5, 0.25]))))
     True
     """
-    given = read_whole(values, "values")
+    given = describe_argument(values, "values").values()
     refuse_missing_entries(values, "values")
     numbers = given if given.dtype == bool else as_floats(given, "values", _LARGEST)
     if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
         raise ArgumentError("values", f"an array of shape {numbers.shape}", "a vector of numbers", remedy)
     result = Table(numbers)
-    result.units = tuple(map(str, units_of(values, "values")))
+    result.units = tuple(map(str, describe_argument(values, "values").units))
     if type(values) is not np.ndarray:
         result.meaning = meaning_of(values, "values")
         result.axes = kept_axes(values, "values")

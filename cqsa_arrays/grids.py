@@ -17,17 +17,14 @@ from .scoring.masking.base import Mask
 from .scoring.masking.grid import GridWindow
 from .scoring.masking.tables import MAX_TOKENS
 from .scoring.ranges import Range
-from .storage import as_array, as_whole
-from .storage.arguments.dimensions import own_dimensions
+from .storage import as_array, as_whole, describe_argument
 from .storage.base.layout import MAX_GRID_RANK, TOKENS_FIRST, file_rank_error
 from .storage.grids.geometry import EDGES, PatchGeometry, shape_text
 from .storage.grids.overflow import overflows
 from .storage.grids.patches import ARRAY
 from .storage.grids.patches import Patches as Patches
 from .storage.libraries.dask_arrays import loaded
-from .storage.metadata.netcdf import netcdf_shape
 from .storage.metadata.views import element_shape
-from .storage.opening.adapters import is_dataset
 from .storage.opening.named import refuse_joined_slices
 from .storage.writing.targets import is_on_disk
 from .system.errors import ArgumentError
@@ -293,7 +290,7 @@ def _shape_of_cells(array: Any) -> tuple[int, ...]:
     if not all(isinstance(length, Integral) for length in array.shape):
         remedy = "For a Dask array, call compute_chunk_sizes() first."
         raise ArgumentError(ARRAY, f"shape {array.shape}", "known lengths", remedy)
-    shape = netcdf_shape(array) if is_dataset(array) else tuple(map(int, array.shape))
+    shape = describe_argument(array).shape
     shape += element_shape(array)
     if not shape or 0 in shape:
         raise ArgumentError(ARRAY, f"shape {shape}", "at least one axis, and no axis of length 0")
@@ -314,7 +311,7 @@ def axis_numbers(array: Any, rank: int, axes: Any, argument: str) -> tuple[int, 
 def _axis_number(array: Any, rank: int, axis: Any, argument: str) -> int:
     if not isinstance(axis, str):
         return as_whole(axis, argument, Range(-rank, rank), f"The array has {counted(rank, 'dimension')}.") % rank
-    names = own_dimensions(array) or ()
+    names = describe_argument(array).own_dimensions or ()
     if names.count(axis) != 1:
         expected = f"one of {', '.join(map(str, names))}" if names else "a number, because the dimensions have no names"
         raise ArgumentError(argument, repr(axis), expected, "Axes are numbered from 0.")

@@ -23,11 +23,11 @@ from .scoring.masking.intervals import MAX_REACH, Causal, Window
 from .scoring.masking.patterns import first_tokens, visible_blocks
 from .scoring.masking.segment_ids import RunsOfIds, remember_ids
 from .scoring.ranges import Range
-from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
+from .storage import as_integers, as_numpy, as_whole, describe_argument
+from .storage.arguments.integer_blocks import blocks_of, opened_integers
+from .storage.arguments.meanings import refuse_missing_entries
 from .storage.arguments.parameter_labels import keeps_all_labels
 from .storage.base.dtype_advice import COLUMN_OF_IDS, segment_advice
-from .storage.opening.integer_blocks import blocks_of, opened_integers
-from .storage.opening.meanings import refuse_missing_entries
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
@@ -129,7 +129,7 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
 
 def _snapshot_of_counts(counts: Any, argument: str) -> Any:
     """Read an array of counts. Return a single number as it is."""
-    check_open(counts, argument)
+    describe_argument(counts, argument).check_open()
     if not _is_array(counts):
         return counts
     return as_integers(counts, argument, _COUNTS_ADVICE)
@@ -304,7 +304,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
         as_whole(side, "block", Range(1, _COUNTS.stop), "128 is a good size.") for side in sides
     )
     block_shape = (block_queries, block_keys)
-    check_open(blocks, "blocks")
+    describe_argument(blocks, "blocks").check_open()
     if type(blocks).__module__.startswith("cupyx."):  # a sparse matrix on a GPU
         blocks = blocks.get()
     if hasattr(blocks, "toarray") and hasattr(blocks, "tocsr") and blocks.ndim == 2:  # a sparse matrix of SciPy
@@ -315,7 +315,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
         indptr, indices = (as_numpy(part, "blocks").astype(np.int64) for part in (blocks.indptr, blocks.indices))
         block_rows = np.repeat(np.arange(blocks.shape[0]), np.diff(indptr))
         return visible_blocks((block_rows, indices), blocks.shape, block_shape)
-    visible = read_whole(blocks, "blocks")
+    visible = describe_argument(blocks, "blocks").values()
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
         found = f"an array of {visible.dtype} with the shape {visible.shape}"
         expected = "booleans of shape (query blocks, key blocks), optionally after axes for batch and heads"
@@ -407,7 +407,7 @@ def _whole_numbers(allowed: Range, remedy: str, **values: Any) -> dict[str, Any]
     for name, value in values.items():
         if type(value) is int:
             continue
-        check_open(value, name)
+        describe_argument(value, name).check_open()
         if _is_array(value):
             arrays[name] = as_integers(value, name, _COUNTS_ADVICE)
     for name, array in arrays.items():

@@ -21,7 +21,7 @@ from .calls.arguments import compute_dtype, named_array, resolve_dtype
 from .calls.options import Options
 from .calls.resumable.control import resume
 from .scoring.ranges import Range
-from .storage import LAYOUTS, Layout, TokenSource, as_source, sampled_hash
+from .storage import LAYOUTS, Layout, TokenSource, describe_argument, sampled_hash
 from .system.errors import JobStopped
 from .verification.api import verify
 
@@ -57,7 +57,9 @@ def check_input(
             array = _normal(tuple(_AXES[axis] for axis in layout), dtype, seed=number)
             given = save(array)
             what = f"{dtype} in layout {layout}"
-            with closing(as_source(named_array(given, "array", layout, Options()), "array", layout)) as source:
+            with closing(
+                describe_argument(named_array(given, "array", layout, Options()), "array").tokens(layout)
+            ) as source:
                 _check_source(source, Layout(layout).logical(array), what)
             expected = attention(array, array, array, layout=layout, device="cpu")
             result = np.asarray(attention(given, given, given, layout=layout, device="cpu"))
@@ -85,7 +87,7 @@ def _check_source(source: TokenSource, array: np.ndarray, what: str) -> None:
         for _ in source.prefetch(*place):
             pass
     # Jobs recognize their inputs by this hash, so it must not depend on how the elements are stored.
-    with closing(as_source(np.ascontiguousarray(array), "array", "bhnd")) as plain:
+    with closing(describe_argument(np.ascontiguousarray(array), "array").tokens("bhnd")) as plain:
         assert sampled_hash(source) == sampled_hash(plain), f"{what}: jobs would not know it again"
 
 

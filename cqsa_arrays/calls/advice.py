@@ -15,12 +15,10 @@ from ..engine import Inputs
 from ..scoring.expressions.tree import Table
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Range
-from ..scoring.recipes import has_labels
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import Distance
-from ..storage import MatchedArray, TokenSource
+from ..storage import MatchedArray, TokenSource, describe_argument
 from ..storage.base.dtype_advice import COLUMN_OF_IDS
-from ..storage.libraries.sliced import is_frame
 from ..storage.sources.pair_arrays import MIN_READ_KEYS, PairArray
 from ..system.errors import ArgumentError
 from ..system.units import counted
@@ -132,7 +130,8 @@ def indexable(name: str, given: Any) -> str:
     """Return the code for the argument ``name`` that can be indexed as in NumPy, which lists and pandas cannot."""
     if isinstance(given, MatchedArray):
         given = given.array
-    return f"np.asarray({name})" if isinstance(given, (list, tuple, range)) or is_frame(given) else name
+    is_indexable = describe_argument(given).takes_numpy_indices and not isinstance(given, (list, tuple, range))
+    return name if is_indexable else f"np.asarray({name})"
 
 
 def broadcast_advice(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> str:
@@ -283,7 +282,7 @@ def _broadcast_call(request: Request, inputs: Inputs, name: str, batch: int, hea
     axes = source.layout.name
     array = f"cqsa.open({name})[...]" if isinstance(request.argument(name), (str, os.PathLike)) else name
     if "d" not in axes:
-        if has_labels(request.argument(name)):  # pandas and xarray do not take None as an index
+        if describe_argument(request.argument(name)).has_indexes:  # pandas and xarray do not take None as an index
             array = f"{name}.values"
         array += "[..., None]"
     if source.layout.tokens_outside_heads and "h" in axes:

@@ -30,6 +30,7 @@ from ..storage import (
     common_dtype,
     converted,
     dataset,
+    describe_argument,
     match_arrays,
     unconverted,
 )
@@ -37,11 +38,11 @@ from ..storage.base.dtypes import dtype_name
 from ..storage.base.layout import LETTERS, PAIR_INPUTS, Layout
 from ..storage.boxes.memory import HostBoxes
 from ..storage.grids.source import copyable_patches, patches_in
+from ..storage.kinds.memory import is_plain
 from ..storage.libraries.host import MemmapSource
 from ..storage.libraries.key_vectors import VectorChunks, along_keys, has_key_pieces
 from ..storage.metadata.advice import number_advice
 from ..storage.metadata.tensors import refuse_unreadable
-from ..storage.opening.adapters import check_open, is_plain
 from ..storage.sources.box_source import BoxSource
 from ..storage.sources.converted import ConvertedSource, unrepeated
 from ..storage.sources.inputs import PAIRS
@@ -76,7 +77,7 @@ LARGE_BUDGET_BYTES = 1 << 30
 def named_array(array: Any, argument: str, layout: str | Layout | None, options: Options) -> Any:
     """Open the dataset if ``array`` is a name such as "file.h5:/q". Return any other ``array`` as it is."""
     if not isinstance(array, (str, os.PathLike)):
-        check_open(array, argument)
+        describe_argument(array, argument).check_open()
         return array
     _check_local(os.fspath(array), argument)
     return dataset(

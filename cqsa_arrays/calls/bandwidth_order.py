@@ -6,8 +6,7 @@ from typing import Any
 
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
-from ..storage import MatchedArray, TokenSource, unconverted
-from ..storage.arguments.dimensions import indexes_of
+from ..storage import MatchedArray, TokenSource, describe_argument, unconverted
 from ..storage.arguments.parameter_labels import with_file_labels
 from ..storage.coordinates.labels import has_same_labels
 from ..system.errors import ArgumentError
@@ -26,7 +25,7 @@ def check_bandwidth_order(call: Request, keys: TokenSource, query_name: str = "q
     if "d" not in source.positions:
         return
     k = call.k.array if isinstance(call.k, MatchedArray) else call.k
-    if _has_named_bandwidths(score, indexes_of(k)[source.layout.name.index("d")]):
+    if _has_named_bandwidths(score, describe_argument(k).indexes[source.layout.name.index("d")]):
         return
     order = f"{key_name} has its columns in another order than {query_name}"
     sentence = f"the bandwidths have no names of columns, and {order}"
@@ -45,7 +44,7 @@ def _has_named_bandwidths(score: Distance, columns: Any) -> bool:
     if recipe.function is with_file_labels:
         indexes = [axis.labels for parameter in recipe.arguments["parameters"] for axis in parameter.axes]
     else:
-        indexes = indexes_of(recipe.arguments["bandwidth"])
+        indexes = describe_argument(recipe.arguments["bandwidth"]).indexes
     return any(
         labels is not None and len(labels) == len(columns) and has_same_labels(labels, columns) for labels in indexes
     )

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from ..planner.groups import WHOLE
-from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
+from ..storage import LazyArray, as_array, describe_argument, is_on_gpu, like, share_elements
+from ..storage.kinds.memory import is_plain
 from ..storage.metadata.tensors import refuse_unreadable
-from ..storage.opening.adapters import check_open, is_plain
 from ..storage.sources.inputs import NamedShapes
 from ..storage.writing.targets import DiskTarget
 from ..system.errors import ArgumentError
@@ -128,7 +128,7 @@ def _batch_axes(array: Any, name: str, inner_rank: int = 3) -> tuple[int, ...]:
     Only arrays in memory have such axes; for anything else the result is empty.
     """
     if not is_plain(array):
-        check_open(array, name)  # an array of a closed file may raise even in ``hasattr``
+        describe_argument(array, name).check_open()  # an array of a closed file may raise even in ``hasattr``
     try:
         shape = array.shape if hasattr(array, "reshape") else None
     except (AttributeError, RuntimeError):  # such as a nested tensor, which is refused when it is opened

@@ -22,8 +22,8 @@ from ..scoring.masking.condition import Condition, GivenArray, causal_offsets
 from ..scoring.masking.intervals import Causal, Full, Window
 from ..scoring.scores.score import Distance
 from ..storage import SUPPORTED, Layout, MatchedArray, as_array
+from ..storage.kinds.memory import is_plain
 from ..storage.libraries.host import base_memmap, is_mapped
-from ..storage.opening.adapters import is_plain
 from ..system.addresses import address_of, address_range, ranges_overlap
 from ..system.gpu_scope import is_cupy
 from ..system.limits import processors, thread_limit

@@ -36,15 +36,16 @@ from ..storage.arguments.result_arrays import empty_for
 from ..storage.base.dtypes import dtype_name
 from ..storage.grids.patches import cells_of
 from ..storage.grids.source import patches_in
-from ..storage.opening.adapters import is_plain
+from ..storage.kinds.memory import is_plain
 from ..storage.writing.partfile import check_netcdf_dtype
 from ..storage.writing.target_sink import writer_bytes
 from ..storage.writing.targets import DiskTarget
+from ..storage.writing.waiting import must_wait_for_inputs
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from .arguments import FLOATS, check_out_path, compute_dtype, resolve_dtype
 from .grids import check_file_rank, with_grid
-from .out_arrays import check_arrays, copy_result, disk_targets, dtype_of, given_arrays, must_wait_for_inputs
+from .out_arrays import check_arrays, copy_result, disk_targets, dtype_of, given_arrays
 from .output_dimensions import new_axes, with_grid_labels
 from .request import Pass, Request
 

@@ -7,9 +7,10 @@ import os
 from ..planner import Plan
 from ..storage.writing.cache_space import leave_disk_space, may_have_caches
 from ..storage.writing.target_sink import may_collect_everything
+from ..storage.writing.waiting import must_wait_for_inputs
 from ..storage.writing.zarr_output import is_zarr_name
 from ..system.disks import absolute_path
-from .out_arrays import disk_targets, must_wait_for_inputs
+from .out_arrays import disk_targets
 from .request import Job, is_begun
 
 

@@ -10,12 +10,11 @@ from ..scoring.expressions.formula import SQUARE
 from ..scoring.expressions.tracing import collected_constants, trace
 from ..scoring.expressions.tree import nodes_of, variables_of
 from ..scoring.scores.score import Distance
-from ..storage import DiskArray
+from ..storage import DiskArray, describe_argument
 from ..storage.grids.patches import cells_of
+from ..storage.kinds.memory import is_plain
 from ..storage.metadata.quantities import check_units, is_other_multiple, is_ratio
 from ..storage.metadata.unit_names import split_origin
-from ..storage.opening.adapters import is_plain
-from ..storage.opening.parameters import units_of
 from ..storage.parts.bounds import with_unit_of_bounds
 from ..system.earlier_releases import misread_job_error
 from ..system.errors import ArgumentError
@@ -53,7 +52,7 @@ def _units_of_points(request: Request, name: str) -> list[Any]:
     if isinstance(cells, DiskArray):
         unit = with_unit_of_bounds(cells.stored, cells.locking).units
         return [] if unit is None else [unit]
-    return units_of(cells, name)
+    return describe_argument(cells, name).units
 
 
 def _check(score: Any, points: list[tuple[str, Any]]) -> None:
@@ -71,7 +70,7 @@ def _check(score: Any, points: list[tuple[str, Any]]) -> None:
         bandwidth_units = ()
         table_units = [unit for *_, table in nodes_of(formula, "table") for unit in table.units]
         _check_numbers("a table", table_units, points[-1])
-        _check_numbers("a constant", units_of(constants, "score"), points[-1])
+        _check_numbers("a constant", describe_argument(constants, "score").units, points[-1])
     else:
         return
     for name, unit in points[:-1]:

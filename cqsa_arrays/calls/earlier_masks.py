@@ -17,7 +17,7 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import FIRST_ARRAY, Condition, tree_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
-from ..storage import LazyArray, as_source
+from ..storage import LazyArray, describe_argument
 from ..storage.grids.column import CellColumn
 from ..system.errors import ArgumentError
 from .masks import gives_differences, is_column, with_sorted_differences
@@ -104,7 +104,7 @@ def _as_boolean_array(given: Mask, causal: bool, inputs: Inputs) -> tuple[Mask, 
     shape = (batch if given.by_batch else 1, heads if given.by_head else 1, queries, keys)
     array = LazyArray(shape, np.dtype(bool), lambda key: _booleans(given, key, keys))
     mask = Condition(FIRST_ARRAY, Causal() if causal else Full())
-    return mask, inputs.with_masks((as_source(array, "mask"),))
+    return mask, inputs.with_masks((describe_argument(array, "mask").tokens(),))
 
 
 def _shows_same_pairs(mask: Mask, stored: Mask, inputs: Inputs) -> bool:

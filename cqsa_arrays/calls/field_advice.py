@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from ..scoring.recipes import has_labels
-from ..storage.arguments.dimensions import dimension_names
+from ..storage import describe_argument
 from ..storage.metadata.conventions import (
     dataset_behind,
     has_valid_range,
@@ -87,7 +87,7 @@ def _shape(array: Any) -> tuple[int, ...]:
 def _token_axis(v: Any, k: Any, keys: int) -> int:
     """Return the axis of a DataArray ``v`` that it shares with the tokens of ``k``. By default, it is the first."""
     if has_labels(v):
-        for name in dimension_names(k) or ():
+        for name in describe_argument(k).dimensions or ():
             if v.sizes.get(name) == keys:
                 return int(v.dims.index(name))
     return 0
@@ -127,7 +127,7 @@ def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
     if not advice and not _has_default_fill(v):
         return by_xarray
     advice = advice or f"open it with netCDF4, and pass v[...].{reshape}."
-    if not dimension_names(v):
+    if not describe_argument(v).dimensions:
         return advice
     return f"{advice} Or, if all of it was written, {by_xarray}"  # xarray reads netCDF's default fill value as data
 

@@ -6,17 +6,16 @@ A run reads such a vector with the blocks of keys, so it might reach that elemen
 from __future__ import annotations
 
 from itertools import product
-from typing import Any
 
 import numpy as np
 
 from ..planner.groups import ROWS
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Range
-from ..storage import TokenSource
+from ..storage import TokenSource, describe_argument
 from ..storage.grids.source import patches_in
 from ..storage.libraries.key_vectors import KeyVectors, VectorChunks, has_key_pieces
-from ..storage.libraries.sliced import SlicedInput, is_frame
+from ..storage.libraries.sliced import SlicedInput
 from ..storage.sources.converted import as_booleans, as_given
 from ..storage.sources.inputs import PAIRS
 from ..storage.writing.partfile import is_taken
@@ -55,7 +54,7 @@ def _may_be_refused(source: TokenSource) -> bool:
     if not (isinstance(stored, SlicedInput) and stored.may_be_masked):
         return False
     if stored.dtype == np.bool_:  # plain booleans are always valid, and are not read for this
-        return _can_mark_gaps(stored.array)
+        return describe_argument(stored.array).can_mark_missing_flags
     return stored.dtype.kind in "iu"  # masked floats are read as NaN
 
 
@@ -65,13 +64,6 @@ def _is_made_of_numbers(mask: TokenSource) -> bool:
     if patches is None:
         return as_given(mask).dtype != np.bool_
     return patches.cells.dtype != np.bool_ and not patches.geometry.is_presence
-
-
-def _can_mark_gaps(booleans: Any) -> bool:
-    """Whether ``booleans`` are a masked array, or a Series whose type has a value for missing ones."""
-    if is_frame(booleans):
-        return booleans.ndim == 1 and booleans.dtype != np.bool_
-    return isinstance(booleans, np.ma.MaskedArray)
 
 
 def _begins_work(call: Request) -> bool:

@@ -20,7 +20,7 @@ from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.sorted_keys import has_differences
 from ..scoring.masking.tables import SLICE_PIECES
 from ..scoring.masking.visible import resolved
-from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
+from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, converted, describe_argument, is_on_gpu
 from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
@@ -215,15 +215,15 @@ def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = 
     if is_on_gpu(array):
         array = _readable_gpu_array(array, argument, transposed=transposed)
     if transposed:
-        with closing(as_source(array, argument)) as source:
+        with closing(describe_argument(array, argument).tokens()) as source:
             layout = Layout(source.layout.name.translate(str.maketrans("nd", "dn")))
         array = MatchedArray(array, layout, {})
     elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not is_column(array):
         # One element serves all keys. Stored jobs record the shape with all keys, but errors name the user's.
-        with closing(as_source(np.atleast_1d(array), argument)) as source:
+        with closing(describe_argument(np.atleast_1d(array), argument).tokens()) as source:
             _check_broadcast(source, array, argument, inputs)
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
-    return as_source(array, argument)
+    return describe_argument(array, argument).tokens()
 
 
 def is_column(array: np.ndarray) -> bool:

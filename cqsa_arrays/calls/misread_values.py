@@ -12,13 +12,12 @@ from dataclasses import replace
 from typing import Any
 
 from ..engine import Inputs
-from ..storage import DiskArray, MatchedArray, TokenSource, dataset_in
+from ..storage import DiskArray, MatchedArray, TokenSource, dataset_in, describe_argument
 from ..storage.base.layout import NO_LAYOUT
 from ..storage.grids.patches import cells_of
+from ..storage.kinds.memory import is_plain
 from ..storage.libraries.sliced import is_frame
 from ..storage.metadata.encoding import Fill, was_data_before_0_11
-from ..storage.opening.adapters import is_plain
-from ..storage.opening.boxes import open_boxes
 from ..storage.sources.box_source import DecodedBoxes
 from ..system.earlier_releases import Quirks, misread_job_error
 from .arguments import named_array
@@ -67,7 +66,7 @@ def _single_arrays(array: Any, name: str) -> Iterator[Any]:
 
 
 def _fault_in(array: Any, name: str, quirks: Quirks) -> str | None:
-    with closing(open_boxes(array, name)) as source:
+    with closing(describe_argument(array, name).boxes()) as source:
         if not isinstance(source, DecodedBoxes):
             return None
         encoding = source.encoding

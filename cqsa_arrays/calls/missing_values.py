@@ -19,7 +19,7 @@ import numpy as np
 from ..engine import Inputs
 from ..engine.missing_rows import missing_queries
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source, is_on_gpu
+from ..storage import DiskArray, Layout, MatchedArray, TokenSource, describe_argument, is_on_gpu
 from ..storage.base.chunk_grid import ChunkGrid
 from ..storage.base.layout import Shape4
 from ..storage.boxes.nan_search import has_more_nan
@@ -29,7 +29,6 @@ from ..storage.grids.source import patches_in
 from ..storage.libraries.key_vectors import along_keys, has_key_pieces
 from ..storage.libraries.sliced import SlicedInput, SlicedSource
 from ..storage.metadata.encoding import Encoding
-from ..storage.opening.boxes import open_boxes
 from ..storage.sources.converted import DecodedSource
 from ..storage.sources.inputs import MASKS
 from ..storage.sources.stored_array import JOINED
@@ -181,7 +180,7 @@ def _has_nan(results: Mapping[str, Any], inputs: Inputs, options: Options) -> bo
     for result in results.values():
         shape = tuple(result.shape)
         intended_count = 0 if missing is None else missing.count * (math.prod(shape) // missing.cell_count)
-        with closing(open_boxes(result, "out")) as source:
+        with closing(describe_argument(result, "out").boxes()) as source:
             if source.dtype.kind in "biu":
                 continue
             # An output file stores NaN as it is, and decoding would take as long as reading.
@@ -209,7 +208,7 @@ def _first_missing(filled: FilledInput) -> str | None:
     """Describe the first block with a missing value that is found; None if there is none."""
     name = filled.names[0]
     for label, array, first_key in _arrays_in(filled):
-        with closing(as_source(array, name)) as source:
+        with closing(describe_argument(array, name).tokens()) as source:
             source.use_scratch(filled.scratch)
             element = _masked_element(source) or _filled_element(source)
             if element is not None and first_key:

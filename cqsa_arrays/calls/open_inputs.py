@@ -22,17 +22,9 @@ from ..scoring.masking.condition import Condition, GivenArray, grid_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance, DotProduct
-from ..storage import (
-    DiskArray,
-    Layout,
-    MatchedArray,
-    TokenSource,
-    as_array,
-    as_source,
-    match_parameters,
-)
+from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_array, describe_argument, match_parameters
 from ..storage.arguments.matching import match_rows, match_transposed_mask
-from ..storage.opening.adapters import check_open, is_plain, memory_source
+from ..storage.kinds.memory import is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
@@ -97,7 +89,7 @@ def _array_and_layout(request: Request, spec: Input, given: Any) -> tuple[Any, s
 
 def _layout_of_rank(request: Request, spec: Input, array: Any) -> Layout:
     """Return the one of the input's ``layouts`` that has as many axes as ``array``. Raises ArgumentError."""
-    check_open(array, spec.name)
+    describe_argument(array, spec.name).check_open()
     if isinstance(array, DiskArray):  # its parts need not fit the layout that it has so far
         array = array.stored
     elif not hasattr(array, "shape"):
@@ -164,7 +156,7 @@ def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack)
                 rank = array.ndim if isinstance(array, DiskArray) else len(np.shape(array))
                 if 1 <= rank <= 3:  # its last axis has the tokens
                     array = MatchedArray(array, Layout("bhn"[-rank:]), {})
-            source = _opened_for(request, as_source(array, name, layout), stack)
+            source = _opened_for(request, describe_argument(array, name).tokens(layout), stack)
             sources[name] = _shared(source, sources.values())
     inputs = Inputs(request.batch_axes, request.given_shapes, **sources)
     check_patches(request, inputs)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import combinations
@@ -18,20 +17,18 @@ from ..storage import (
     ArraySink,
     Output,
     as_array,
-    as_source,
+    describe_argument,
     is_on_gpu,
     overlaps_itself,
     refuse_mask,
     share_elements,
 )
-from ..storage.arguments.places import FileRegion, is_netcdf_variable, place_of_map, places_of_source
+from ..storage.arguments.places import FileRegion, place_of_map, places_of_source
 from ..storage.base.dtypes import dtype_name
-from ..storage.libraries.backing import backing_arrays
-from ..storage.metadata.conventions import library_of
-from ..storage.sources.source import Source
 from ..storage.writing.output import copy_output
 from ..storage.writing.target_sink import target_sink
 from ..storage.writing.targets import ArrayTarget, DiskTarget, disk_target, is_on_disk
+from ..storage.writing.waiting import may_share_place_with_target
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.units import counted
@@ -177,40 +174,12 @@ def _check_memory(out: Any, inputs: Inputs) -> None:
 def _check_place(place: FileRegion, inputs: Inputs, *, is_target: bool) -> None:
     """Raise ArgumentError if an input is read from ``place``, which may be that of a ``DiskTarget``."""
     for name, source in inputs.named.items():
-        # This is safe for xarray's Variables, because such a target waits for the inputs.
-        if is_target and _is_xarray_variable(source):
+        if is_target and may_share_place_with_target(source):
             continue
         if any(map(place.overlaps, places_of_source(source))):
             found = f"{place.label}, which holds the input {name}"
             sentence = f"{place.label} holds the input {name}, and inputs are never overwritten"
             raise ArgumentError("out", found, "an array of its own", "Pass a separate array.", sentence=sentence)
-
-
-def _is_xarray_variable(source: Source) -> bool:
-    array = getattr(source.innermost, "array", None)
-    return library_of(array) == "xarray" and not hasattr(array, "variable")  # a DataArray has one
-
-
-def must_wait_for_inputs(targets: Sequence[DiskTarget], inputs: Inputs) -> bool:
-    """Whether the ``targets`` may only be written once all inputs have been read."""
-    sources = (source.innermost for source in inputs.named.values())
-    return any(_disturbs(target, source) for source in sources for target in targets)
-
-
-def _disturbs(target: DiskTarget, source: Source) -> bool:
-    """Whether a write to ``target`` could make a read of ``source`` fail."""
-    array = getattr(source, "array", None)
-    if is_netcdf_variable(array):  # it is read under the lock that writes take, and watched by its elements
-        return False
-    if is_netcdf_variable(target.array) and library_of(array) in ("xarray", "dask"):
-        # They may use netCDF's library without our lock, and it crashes if two threads do.
-        backing = list(backing_arrays(array))
-        if not backing or any(map(is_netcdf_variable, backing)):
-            return True
-    if source.is_writable or target.place is None:
-        return False
-    # Any write to a file that we have opened for reading counts as a change of the input.
-    return any(map(target.place.is_in_file_of, places_of_source(source)))
 
 
 def copy_result(result: Any, output: Output, out: Any, scratch: str | None = None) -> Any:
@@ -222,7 +191,7 @@ def copy_result(result: Any, output: Output, out: Any, scratch: str | None = Non
         return result
     if isinstance(out, DiskTarget):
         with (
-            closing(as_source(result, output.name, output.layout)) as source,
+            closing(describe_argument(result, output.name).tokens(output.layout)) as source,
             target_sink([out], [output], scratch) as sink,
         ):
             copy_output(replace(output, source=source), sink, COPIED_BYTES)
@@ -230,7 +199,7 @@ def copy_result(result: Any, output: Output, out: Any, scratch: str | None = Non
         with scope_of(out):
             _copy_to_gpu(as_array(result, output.name), out)
     else:
-        with closing(as_source(result, output.name, output.layout)) as source:
+        with closing(describe_argument(result, output.name).tokens(output.layout)) as source:
             copy_output(replace(output, source=source), ArraySink({output.name: output.layout.logical(out)}))
     return array_of(out)
 

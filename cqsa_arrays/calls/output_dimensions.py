@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ..planner.protocols import Reshaping
 from ..planner.reduction import Reduction
-from ..storage import DiskArray, Layout, Output, unconverted, zarr_output
-from ..storage.arguments.dimensions import data_array, own_dimensions
+from ..storage import DiskArray, Layout, Output, describe_argument, unconverted, zarr_output
+from ..storage.arguments.dimensions import data_array
 from ..storage.base.output_names import is_storable_name
 from ..storage.grids.patches import cells_of
 from ..storage.grids.source import patches_in
@@ -78,7 +77,7 @@ def output_axes(job: Pass, outputs: Sequence[Output], arrays: Mapping[str, Any])
     """Return the axes of each output by its name, from the ``labelling_arrays``. Returned outputs come first."""
     dimensions_by_input = {}
     for name, array in arrays.items():
-        dimensions = own_dimensions(array) or ()
+        dimensions = describe_argument(array).own_dimensions or ()
         is_ambiguous = len(set(dimensions)) < len(dimensions)
         dimensions_by_input[name] = () if is_ambiguous else dimensions
     by_name = {output.name: output for output in outputs}
@@ -105,18 +104,16 @@ def _grid_axes_of(job: Pass, output: Output, dimensions_by_input: Mapping[str, S
 
 def with_grid_labels(array: Any, checked: Pass, output: Output) -> Any:
     """Return a result with a grid as a DataArray if its rows are the patches of one; otherwise unchanged."""
-    xarray = sys.modules.get("xarray")
-    if xarray is None or not isinstance(cells_of(checked.request.row_array), xarray.DataArray):
+    if describe_argument(cells_of(checked.request.row_array)).coordinates is None:
         return array
     arrays = labelling_arrays(checked, [output])
     axes = output_axes(checked, [output], arrays)[output.name]
     dimensions = [axis.name for axis in axes]
     coordinates: dict[Any, Any] = {}
     for name, owner in arrays.items():
-        if not isinstance(owner, xarray.DataArray):
-            continue
+        owned = describe_argument(owner, name).coordinates or {}
         kept = {axis.name for axis in axes if name in axis.inputs}
-        for key, coordinate in owner.coords.items():
+        for key, coordinate in owned.items():
             is_kept_scalar = name in axes[0].inputs and key not in dimensions
             if kept.issuperset(coordinate.dims) and (coordinate.dims or is_kept_scalar):
                 coordinates.setdefault(key, coordinate)

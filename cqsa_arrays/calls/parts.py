@@ -13,9 +13,9 @@ from ..planner.groups import WHOLE
 from ..planner.reduction import Input
 from ..scoring.masking.condition import Condition, GivenArray
 from ..scoring.recipes import nested_operands, recipe_of
-from ..storage import DiskArray, MatchedArray, dataset
+from ..storage import DiskArray, MatchedArray, dataset, describe_argument
 from ..storage.grids.patches import Patches
-from ..storage.opening.adapters import is_dataset, is_plain, virtual_array
+from ..storage.kinds.memory import is_plain
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
@@ -124,9 +124,9 @@ def _opened(array: Any, argument: str, layout: str | None, request: Request) -> 
     if isinstance(array, DiskArray):
         array = Opener(argument=argument, output=output).without_output(array)
         return array if layout is None else array.with_given_layout()
-    if is_dataset(array):
-        virtual = virtual_array(array, argument, layout, follow_links=options.follow_links)
-        return array if virtual is None else virtual
+    virtual = describe_argument(array, argument).as_parts(layout, follow_links=options.follow_links)
+    if virtual is not None:
+        return virtual
     if not isinstance(array, (str, os.PathLike)) or not isinstance(os.fspath(array), str):
         return array
     reference = os.fspath(array)

@@ -13,9 +13,8 @@ import numpy as np
 from ..planner import MASKS
 from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full
-from ..storage import DiskArray, TokenSource, is_on_gpu
+from ..storage import TokenSource, describe_argument, is_on_gpu
 from ..storage.grids.source import patches_in
-from ..storage.metadata.conventions import library_of
 from ..storage.sources.inputs import Inputs
 from ..system.errors import ArgumentError
 from .masks import checked_mask
@@ -43,7 +42,7 @@ def refuse_result_as_column(request: Request, array: Any, source: TokenSource, a
     """
     if "d" in source.layout.name or not _is_square(inputs):
         return
-    if not (isinstance(array, DiskArray) or library_of(array) in ("h5py", "zarr")):
+    if not describe_argument(array).may_state_layout:
         return
     is_vector = source.layout.name == "n"  # any other vector applies to the keys
     if argument == "bias" and source.dtype != np.bool_:
@@ -137,9 +136,10 @@ def _refuse_column(request: Request, argument: str, given: Any, for_queries: str
 
 
 def _is_named_like_queries(request: Request, given: Any) -> bool:
-    if not all(library_of(array) == "xarray" for array in (given, request.q, request.k)):
+    names, query_names, key_names = (describe_argument(array).dimensions for array in (given, request.q, request.k))
+    if not (names and query_names and key_names):
         return False
-    return any(name in request.q.dims and name not in request.k.dims for name in given.dims)
+    return any(name in query_names and name not in key_names for name in names)
 
 
 def _refuse(argument: str, sentence: str, for_keys: str, for_queries: str, *, is_in_file: bool) -> NoReturn:

@@ -19,8 +19,7 @@ from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run
 from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
 from ..engine.nan_sink import NanNote, NotingSink
 from ..planner import Plan
-from ..scoring.recipes import has_labels
-from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
+from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in, describe_argument
 from ..storage.arguments.changes import ChangeWatch
 from ..storage.base.output_names import PART_SUFFIX
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
@@ -30,6 +29,7 @@ from ..storage.writing.leftovers import remove_leftover
 from ..storage.writing.output import require_output_space
 from ..storage.writing.partfile import note_image_name
 from ..storage.writing.target_sink import target_sink
+from ..storage.writing.waiting import must_wait_for_inputs
 from ..system.devices import warn_of_cpu
 from ..system.errors import ArgumentError, BudgetError, CopyThreadError, DeviceMemoryError, PageLockError, StorageError
 from ..system.gpu_health import NO_COPY_THREADS, NO_PAGE_LOCKING
@@ -48,7 +48,7 @@ from .integer_vectors import check_integer_vectors
 from .likely_mistakes import check_likely_mistakes
 from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
-from .out_arrays import array_of, copy_result, disk_targets, given_arrays, must_wait_for_inputs
+from .out_arrays import array_of, copy_result, disk_targets, given_arrays
 from .output_coordinates import file_coordinates
 from .output_dimensions import file_outputs
 from .passes import check_call, plan_passes
@@ -206,7 +206,7 @@ def _with_labels(passes: list[Pass], results: dict[str, Any]) -> dict[str, Any]:
         request = checked.request
         for output in checked.outputs:
             row_input, _ = request.reduction.labelled_like(output.name)
-            if output.name in returned and has_labels(request.argument(row_input)):
+            if output.name in returned and describe_argument(request.argument(row_input)).has_indexes:
                 results[output.name] = result_for_caller(checked, output, results[output.name])
     return results
 

@@ -17,7 +17,7 @@ from ..scoring.expressions.tracing import check_tables, trace
 from ..scoring.expressions.tree import Node, Table, nodes_of, variables_of
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import Distance, DotProduct, Score
-from ..storage import as_floats, check_open, is_on_gpu
+from ..storage import as_floats, describe_argument, is_on_gpu
 from ..storage.libraries.wrappers import mask_of
 from ..storage.metadata.advice import number_advice
 from ..system.errors import ArgumentError
@@ -95,7 +95,7 @@ def _has_axes(scale: Any) -> bool:
     """Whether ``scale`` is to be read as an array, not as a number."""
     if scale is None or type(scale) is float:
         return False
-    check_open(scale, "scale")
+    describe_argument(scale, "scale").check_open()
     shape = getattr(scale, "shape", None)
     if shape == () and mask_of(scale) is not None and scale.mask:
         raise ArgumentError("scale", "a masked number", "a number that is not masked", _DEFAULT_SCALE)

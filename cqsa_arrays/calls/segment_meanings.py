@@ -10,7 +10,7 @@ import numpy as np
 from ..scoring.masking.patterns import Integers
 from ..scoring.masking.segment_ids import RunsOfIds
 from ..scoring.meanings import Codes, Dates, Meaning
-from ..storage.opening.meanings import is_stored, meaning_of
+from ..storage.arguments.meanings import is_stored, meaning_of
 from ..system.errors import ArgumentError
 
 _INT64 = np.iinfo(np.int64)

@@ -37,6 +37,7 @@ from ..storage import (
     target_of,
     unconverted,
 )
+from ..storage.arguments.meanings import refuse_missing_entries
 from ..storage.base.layout import NO_LAYOUT
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
@@ -45,7 +46,6 @@ from ..storage.lookup.inspection import input_names
 from ..storage.metadata.default_dimensions import completed_dimensions
 from ..storage.metadata.quantities import unit_attributes
 from ..storage.metadata.unit_names import CALENDAR
-from ..storage.opening.meanings import refuse_missing_entries
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
 from ..storage.reading.chunked_tokens import copied_cell
 from ..storage.sources.converted import converted

@@ -19,7 +19,7 @@ from ..planner import LANES_OF_WORKER, MAX_LANES
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import as_mask
 from ..scoring.scores.score import Distance
-from ..storage.opening.parameters import files_of
+from ..storage.kinds.stored import Name
 from ..system.errors import ArgumentError
 from .grid_inputs import grid_inputs, has_grid
 from .options import OPERATIONS
@@ -70,7 +70,7 @@ def _files_of_parameters(arguments: Namespace) -> list[str]:
     for name in _PARAMETERS:
         value = vars(arguments).get(name)
         if isinstance(value, str):
-            files += files_of(value, name)
+            files += Name(value, name).files()
     return files
 
 

@@ -23,6 +23,7 @@ from ..durable import Share, Stop
 from ..durable.records.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
+from ..storage.kinds.argument import not_in_a_file
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with
 from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.sources.inputs import PAIRS
@@ -30,7 +31,7 @@ from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
 from .checks import checked_passes, holding_warnings
 from .copies import Copies
-from .inputs import not_in_a_file, with_copies, with_files_opened, with_read_backs
+from .inputs import with_copies, with_files_opened, with_read_backs
 from .supervision import Supervisor
 
 logger = logging.getLogger("cqsa_arrays")

@@ -16,12 +16,13 @@ import numpy as np
 
 from ..calls.request import Request
 from ..durable.records.call_record import is_unfinished
-from ..storage import check_target, read_whole
+from ..storage import check_target, describe_argument
 from ..storage.arguments.coordinates import coordinates_of
-from ..storage.arguments.dimensions import is_file_name, pandas_index
+from ..storage.arguments.dimensions import is_file_name
 from ..storage.arguments.places import places_behind
 from ..storage.base.dtypes import BFLOAT16
 from ..storage.coordinates.stored_labels import LEVELS
+from ..storage.kinds.labelled import pandas_index
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, dask_array_in, with_kept_locks
 from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
 from ..storage.lookup.file_state import ZARR_METADATA, state_at
@@ -286,7 +287,7 @@ def _write_labels(store: str, name: str, labels: np.ndarray, levels: Sequence[An
 def _write_block(block: Any, *, new: Any, old: Any, argument: str, block_info: Any = None) -> np.ndarray:
     """Write a block to the Zarr array ``new``, and return whether ``old`` has other bytes there."""
     where = tuple(slice(*ends) for ends in block_info[0]["array-location"])
-    values = read_whole(block, argument)  # Zarr would drop a mask
+    values = describe_argument(block, argument).values()  # Zarr would drop a mask
     values = values.view(np.uint16) if values.dtype == BFLOAT16 else values.astype(new.dtype, copy=False)
     new[where] = values
     differs = old is None or old[where].tobytes() != values.tobytes()

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import Layout, TokenSource, as_source
+from ..storage import Layout, TokenSource, describe_argument
 from ..storage.sources.inputs import MASKS, Inputs
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
@@ -195,7 +195,7 @@ class Sorting:
 
 
 def _as_source(array: np.ndarray, name: str) -> TokenSource:
-    return as_source(array, f"{name}, sorted in space", Layout("bhnd"))
+    return describe_argument(array, f"{name}, sorted in space").tokens(Layout("bhnd"))
 
 
 def sorted_copy(source: TokenSource, order: np.ndarray, resources: Resources, spare_bytes: int) -> np.ndarray:

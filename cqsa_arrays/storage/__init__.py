@@ -5,6 +5,7 @@ This package does not depend on attention. It imports h5py only when a file is o
 
 from .arguments.dimensions import file_dimensions, with_dimensions
 from .arguments.matching import match_arrays, match_parameters
+from .arguments.parameters import as_floats, as_integers, as_whole
 from .arguments.result_arrays import check_like, dlpack_importer, like
 from .base.dtypes import INTEGERS, SUPPORTED, common_dtype, copy_elements, element_dtype
 from .base.layout import LAYOUTS, LSE_LAYOUTS, Layout, Shape4, parse_layout
@@ -14,15 +15,15 @@ from .base.rawfile import RawFile
 from .base.rows import Rows
 from .info import FileInfo, describe
 from .integrity.content import Check, full_hash, never_stop, sampled_hash
+from .kinds.describe import MatchedArray, describe_argument
+from .kinds.memory import as_array, refuse_mask
 from .libraries.gpu_import import as_numpy, is_on_gpu
 from .libraries.host import HostSource
 from .libraries.sliced import LazyArray, is_sliced, masked_slice
 from .lookup.inspection import Locking, check_locking
-from .opening.adapters import MatchedArray, as_array, as_source, check_comparable, check_open, refuse_mask
 from .opening.disk_array import DiskArray, dataset_in
 from .opening.named import dataset
 from .opening.opened import OpenedFile, open_file, open_raw
-from .opening.parameters import as_floats, as_integers, as_whole, read_whole
 from .opening.references import split_reference
 from .sources.converted import converted, unconverted
 from .sources.device import DeviceSource

@@ -11,11 +11,10 @@ import numpy as np
 
 from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
-from ..storage import as_array, check_comparable, check_open, is_on_gpu
-from ..storage.libraries.sliced import is_frame, sliceable
+from ..storage import as_array, describe_argument, is_on_gpu
+from ..storage.kinds.memory import refuse_file_names
+from ..storage.libraries.sliced import has_own_slicing, sliceable
 from ..storage.metadata.advice import conversion_advice
-from ..storage.metadata.views import element_shape, viewed_dataset
-from ..storage.opening.adapters import refuse_file_names
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
 from .block_reading import BlockReader, block_reader
@@ -133,10 +132,10 @@ def argmax(values: np.ndarray) -> Index:
 
 def comparable(value: Any, argument: str) -> Any:
     """Return ``value`` if it slices to arrays, else an array with its elements. Raises ArgumentError."""
-    check_open(value, argument)
-    check_comparable(value, argument)
+    describe_argument(value, argument).check_open()
+    describe_argument(value, argument).check_comparable()
     refuse_file_names(value, argument)
-    if is_frame(value) or viewed_dataset(value) is not None or element_shape(value):
+    if has_own_slicing(value):
         array = sliceable(value, argument)
     elif (
         hasattr(value, "shape")

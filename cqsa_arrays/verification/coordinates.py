@@ -7,9 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from ..storage import DiskArray
+from ..storage import DiskArray, describe_argument
 from ..storage.arguments.coordinates import coordinates_of
-from ..storage.arguments.dimensions import own_dimensions
 from ..storage.coordinates.joining import are_equal
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.metadata.coordinate_variable import Variable
@@ -19,7 +18,7 @@ from ..system.errors import StorageError
 
 def all_coordinates(array: DiskArray) -> dict[str, Variable]:
     """Return the coordinates of ``array`` by name."""
-    return coordinates_of(array, dict(zip(own_dimensions(array) or (), array.shape, strict=False)))
+    return coordinates_of(array, dict(zip(describe_argument(array).own_dimensions or (), array.shape, strict=False)))
 
 
 def check_coordinates(

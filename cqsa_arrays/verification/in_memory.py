@@ -25,12 +25,11 @@ from ..engine import Inputs
 from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
-from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
+from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, describe_argument, is_on_gpu, is_sliced
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
 from ..storage.libraries.dask_arrays import loaded
 from ..storage.libraries.sliced import NETCDF_LOCK, LazyArray, element_type, read_slice
-from ..storage.opening.adapters import check_open
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from ..system.units import counted
@@ -103,7 +102,7 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
     """
     function: Any = api.statistics if isinstance(result, BlockStatistics) else api.attention
     if arguments and callable(arguments[0]):
-        check_open(arguments[0], "q")  # a delayed value of dask would pass for a function
+        describe_argument(arguments[0], "q").check_open()  # a delayed value of dask would pass for a function
         function, *arguments = arguments
     if not hasattr(function, "request"):  # ``operation`` gives this method to the function of each operation
         found = f"the function {getattr(function, '__name__', function)}"
@@ -153,7 +152,7 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
         remedy = "Pass everything that the call has returned, and then the function that was called."
         raise ArgumentError("path", found, expected, remedy, sentence=sentence)
     for part in parts:
-        check_open(part, "path")
+        describe_argument(part, "path").check_open()
     # xarray and pandas have ``to_numpy``.
     arrays = [loaded(part).to_numpy() if hasattr(part, "to_numpy") else part for part in parts]
     arrays = [
@@ -186,7 +185,7 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
         positions = request.state.result_positions.get((name, letter))
         if positions is not None:
             array = array[(slice(None),) * axis + (positions,)]
-    source = as_source(MatchedArray(array, output.layout, {}), name)
+    source = describe_argument(MatchedArray(array, output.layout, {}), name).tokens()
     if (source.dtype.kind in "biu") != (output.dtype.kind in "biu"):
         source.close()
         sentence = f"{name} has the dtype {source.dtype}, but these arguments give {output.dtype}"
@@ -226,4 +225,4 @@ def _forward_statistics(first: Job, computation: Computation) -> dict[str, Token
     }
     inputs = exact_sources(computation.inputs)
     arrays = Verified.of(computation.reduction).row_statistics(arrays, inputs, computation.arithmetic)
-    return {name: as_source(array, name) for name, array in arrays.items()}
+    return {name: describe_argument(array, name).tokens() for name, array in arrays.items()}

@@ -20,7 +20,7 @@ from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Verified
 from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
-from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_source
+from ..storage import Layout, LazyArray, MatchedArray, TokenSource, describe_argument
 from ..storage.libraries.key_vectors import KeyVectors, has_key_pieces
 from ..storage.sources.inputs import PAIRS
 from .checks import Computation, Runs, StoredArrays, check_outputs, coarsest, row_count
@@ -67,8 +67,8 @@ def compare_recomputed_rows(
             patch = Patch(Range(0, batch), Range(0, heads), chosen_rows, values.reshape(batch, heads, -1, dim))
             patched_outputs[name] = patched(name, source.shape, [patch], source)
             if name in computation.reduction.returns:
-                stored_rows = as_source(read_tokens(source, chosen), name)
-                new_rows = as_source(patch.values, name)
+                stored_rows = describe_argument(read_tokens(source, chosen), name).tokens()
+                new_rows = describe_argument(patch.values, name).tokens()
                 pairs[name] = OutputPair(name, stored_rows, new_rows, arithmetic, scores=pairs.get("scores"))
                 of_run = pairs[name].differences(first_token=chosen.start).errors
                 differences.append(out_of(of_run, row_count(source)))

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import LazyArray, TokenSource, as_source
+from ..storage import LazyArray, TokenSource, describe_argument
 from ..storage.base.dtypes import BFLOAT16, SUPPORTED
 from ..storage.grids.source import KEYS, copy_lazy_arrays, patches_in, share_decoded_chunks
 from ..storage.sources.converted import ConvertedSource
@@ -95,4 +95,4 @@ def patched(
             block[common_batch.within(batch), common_heads.within(heads), rows] = values
         return block[..., key[3]]
 
-    return as_source(LazyArray(shape, dtype, read), name)
+    return describe_argument(LazyArray(shape, dtype, read), name).tokens()

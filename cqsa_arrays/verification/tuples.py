@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 
 from ..scoring.block_statistics import BlockStatistics
-from ..storage import check_open
+from ..storage import describe_argument
 from ..storage.arguments.pairing import axes_of, check_axes
+from ..storage.arguments.same_arrays import refuse_same_array
 from ..storage.libraries.recomputation import watching_recomputation
 from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_base_fields
@@ -20,7 +21,6 @@ from .arrays import comparable, compare_arrays, is_integer
 from .block_reading import read_block
 from .coverage import is_only_nan, sum_of
 from .error_report import ErrorReport
-from .same_arrays import refuse_same_array
 from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 
@@ -60,7 +60,7 @@ def has_several_arrays(result: Any, argument: str) -> bool:
     if not isinstance(result, (tuple, list)) or not result:
         return False
     for item in result:
-        check_open(item, argument)
+        describe_argument(item, argument).check_open()
         if not getattr(item, "shape", ()):  # a number, or a nested list
             return False
     kinds = {(tuple(item.shape), str(getattr(item, "dtype", ""))) for item in result}

@@ -20,7 +20,8 @@ from ..operations.attention.reference.rounding import DEVIATIONS
 from ..operations.attention.reference.rows import sample_rows
 from ..planner.protocols import Verified
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, LazyArray, Locking, TokenSource, as_source, dataset, split_reference
+from ..storage import DiskArray, Layout, LazyArray, Locking, TokenSource, dataset, describe_argument, split_reference
+from ..storage.arguments.same_arrays import refuse_same_array
 from ..storage.grids.patches import Patches
 from ..system.errors import ArgumentError, StorageError
 from .api import StoredCall, opened_inputs, stored_call
@@ -32,7 +33,6 @@ from .first_array_report import FirstArrayReport
 from .grid_reports import with_grid
 from .output_differences import Differences, OutputComparison, OutputPair
 from .outputs_report import OutputsReport
-from .same_arrays import refuse_same_array
 from .samples import check_sample
 from .sources import read_exactly
 from .tolerance import Tolerance
@@ -214,7 +214,7 @@ def _lse_source(call: StoredCall, stack: ExitStack) -> TokenSource:
             read_exactly(source, batch, heads, tokens, block)
         return (blocks[0] + np.log(blocks[1])).astype(m.dtype)
 
-    return as_source(LazyArray(m.shape, m.dtype, read), "lse")
+    return describe_argument(LazyArray(m.shape, m.dtype, read), "lse").tokens()
 
 
 def _max_tokens(call: StoredCall, output: TokenSource) -> int:

@@ -17,7 +17,7 @@ from support.systems import needs_posix, require_posix
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.system.platforms import host
 
 
@@ -233,7 +233,7 @@ def test_a_durable_job_of_an_open_file_on_a_disk_is_done_and_verified(driver, fo
 def test_a_file_that_is_closed_while_it_is_read_is_named(name, folder):
     """By another thread."""
     file = write(h5py.File("in.h5", "w"))
-    source = as_source(file[name], name)
+    source = describe_argument(file[name], name).tokens()
     everything = Range(0, 1), Range(0, 2), Range(0, 300)
     out = np.empty((1, 2, 300, 16), "f4")
     source.read(*everything, out)

@@ -21,7 +21,7 @@ from cqsa_arrays import Options
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import Layout, as_source
+from cqsa_arrays.storage import Layout, describe_argument
 from cqsa_arrays.storage.sources.converted import RepeatedHeads
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
@@ -126,7 +126,7 @@ def test_arrays_on_the_device_are_used_in_place(gpu, layout, heads) -> None:
 def test_the_views_of_repeated_heads_fill_their_block(heads) -> None:
     k = np.arange(2 * 3 * 5 * 2, dtype="f4").reshape(2, 3, 5, 2)
     block = np.zeros((2, len(heads), 5, 2))
-    for part, view in RepeatedHeads(as_source(k, "k", None), 4).views(Range(0, 2), heads, Range(0, 5)):
+    for part, view in RepeatedHeads(describe_argument(k, "k").tokens(None), 4).views(Range(0, 2), heads, Range(0, 5)):
         block[:, part] += view
     assert np.array_equal(block, k.repeat(4, axis=1)[:, heads.slice])
 

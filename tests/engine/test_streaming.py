@@ -22,7 +22,7 @@ from cqsa_arrays.engine.schedule import Schedule
 from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.planner import choose, streaming
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import InputSpec, as_source, make_inputs
+from cqsa_arrays.storage import InputSpec, describe_argument, make_inputs
 
 TOKENS, WINDOW = 40_000, cqsa.window(20, 9)
 
@@ -112,7 +112,7 @@ def test_only_equal_elements_are_shared(tmp_path) -> None:
     archive = cqsa.open(tmp_path / "two.npz")
 
     def key(array, layout=None):
-        with closing(as_source(array, "q", layout)) as source:
+        with closing(describe_argument(array, "q").tokens(layout)) as source:
             return source.content_key
 
     arrays = x, x.copy(), x[::-1], x.swapaxes(1, 2), x.view("i2"), archive.q, archive.k, *stored(tmp_path, False, 6)
@@ -128,7 +128,7 @@ def test_compiled_reads(tmp_path, layout, dtype, in_file, tokens) -> None:
     whole = np.array(array[...])
     logical = whole if layout == "bhnd" else whole.swapaxes(1, 2)
     out = np.zeros_like(logical[:, :, 5:], "f4")
-    with closing(as_source(array if in_file else whole, "q", layout)) as source:
+    with closing(describe_argument(array if in_file else whole, "q").tokens(layout)) as source:
         assert read_compiled(source, (Range(0, 2), Range(0, 2), Range(5, tokens + 5)), out, 3)
         assert source.bytes_read == logical[:, :, 5:].nbytes
     assert np.array_equal(out, logical[:, :, 5:].astype("f4"))

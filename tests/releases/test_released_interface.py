@@ -76,7 +76,7 @@ def test_the_next_release_pins_only_what_the_reference_lists():
     pinned = interface()
     check_still_offered(pinned)
     assert {"attention", "top_k.plan", "Plan.memory_bytes", "JobStatus.left_s", "distributed.run"} <= pinned.keys()
-    assert not {"Plan.build_cover", "Mask.layers", "DiskArray.source", "storage.as_source"} & pinned.keys()
+    assert not {"Plan.build_cover", "Mask.layers", "DiskArray.source", "storage.describe_argument"} & pinned.keys()
     assert pinned["Plan"] is None
     assert all(callable(resolve_name(path)) for path in definitions())  # no module is pinned as such
 

@@ -10,8 +10,8 @@ from support.cases.dense import assert_close, dense
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.segment_ids import RunsOfIds
+from cqsa_arrays.storage.arguments import integer_blocks
 from cqsa_arrays.storage.base.tiles import key_of, split, whole
-from cqsa_arrays.storage.opening import integer_blocks
 
 FORMS = [
     "array", "npy", "fortran", "npz", "opened npz", "h5", "gzip", "dataset", "opened", "transposed", "parts", "zarr",

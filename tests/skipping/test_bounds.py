@@ -17,7 +17,7 @@ from cqsa_arrays.skipping.earlier_verdicts import pass_for
 from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from cqsa_arrays.skipping.visibility import Visibility
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.sources.inputs import Inputs
 
 RELEVANCES = WEIGHTS, NORMALIZER, Relevance(None), Relevance(None, 12), Relevance(None, 30)
@@ -33,9 +33,13 @@ def keep_every_mask(monkeypatch):
 
 
 def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, may_sort=True, weights=None):
-    queries, keys = (Side({name: as_source(x, name)}, x.dtype.name) for name, x in (("q", q), ("k", k)))
+    queries, keys = (
+        Side({name: describe_argument(x, name).tokens()}, x.dtype.name) for name, x in (("q", q), ("k", k))
+    )
     kind = points.PointPass if attention.bias is None else window.WindowPass
-    inputs = Inputs(q=queries.points, k=keys.points, bias=None if weights is None else as_source(weights, "bias"))
+    inputs = Inputs(
+        q=queries.points, k=keys.points, bias=None if weights is None else describe_argument(weights, "bias").tokens()
+    )
     visibility = Visibility.of(attention.mask, inputs, keys.dtype)
     return kind(attention, relevance, queries, keys, visibility, {}, room_bytes, threads, False, may_sort)
 

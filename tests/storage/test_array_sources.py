@@ -17,7 +17,7 @@ from support.cases.storage_files import (
 from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import LAYOUTS, Layout, as_source, open_file
+from cqsa_arrays.storage import LAYOUTS, Layout, describe_argument, open_file
 from cqsa_arrays.storage.libraries.host import HostSource, MemmapSource
 from cqsa_arrays.system.errors import ArgumentError
 
@@ -28,7 +28,7 @@ MIB = 1 << 20
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_arrays_in_memory_are_read_exactly(layout, dtype):
     array = normal(layout_shape(layout), dtype)
-    source = as_source(array, "q", layout)
+    source = describe_argument(array, "q").tokens(layout)
     assert isinstance(source, HostSource)
     assert source.in_place == (dtype in (np.float32, np.float64))
     compute = "f8" if dtype == np.float64 else "f4"
@@ -37,7 +37,7 @@ def test_arrays_in_memory_are_read_exactly(layout, dtype):
 
 def test_a_view_is_the_array_itself():
     array = normal((2, 50, 3, 8))
-    source = as_source(array, "q", "bnhd")
+    source = describe_argument(array, "q").tokens("bnhd")
     view = source.view(Range(1, 2), Range(0, 2), Range(10, 20))
     assert np.shares_memory(view, array)
     assert np.array_equal(view, array[1:2, 10:20, 0:2].swapaxes(1, 2))
@@ -56,7 +56,7 @@ ARRAYS = [
 
 @pytest.mark.parametrize(("array", "in_place"), ARRAYS)
 def test_only_arrays_with_contiguous_vectors_are_used_in_place(array, in_place):
-    source = as_source(array, "q")
+    source = describe_argument(array, "q").tokens()
     assert source.in_place is in_place
     assert np.array_equal(read(source)[0, 0], array)
     if not in_place:
@@ -66,7 +66,7 @@ def test_only_arrays_with_contiguous_vectors_are_used_in_place(array, in_place):
 
 def test_narrowing_is_refused():
     with pytest.raises(ArgumentError, match="its float64 elements would lose digits in float32"):
-        read(as_source(normal((50, 8), "f8"), "v"), "f4")
+        read(describe_argument(normal((50, 8), "f8"), "v").tokens(), "f4")
 
 
 def _map(folder, shape, mode="r", dtype="f4"):
@@ -88,7 +88,7 @@ VIEWS = {
 @pytest.mark.parametrize("mode", ["r", "r+", "c"])
 def test_any_view_of_a_map_is_read_exactly(tmp_path, mode, view):
     array, mapped = _map(tmp_path, (2, 3, 100, 16), mode)
-    source = as_source(view(mapped), "q")
+    source = describe_argument(view(mapped), "q").tokens()
     assert isinstance(source, MemmapSource)
     where = (Range(0, 1), Range(1, 2), Range(1, 3))
     expected = view(array)
@@ -99,7 +99,7 @@ def test_any_view_of_a_map_is_read_exactly(tmp_path, mode, view):
 
 def test_bfloat16_maps_are_widened(tmp_path):
     array, mapped = _map(tmp_path, (50, 8), dtype=BFLOAT16)
-    assert np.array_equal(read(as_source(mapped, "q"))[0, 0], array.astype("f4"))
+    assert np.array_equal(read(describe_argument(mapped, "q").tokens())[0, 0], array.astype("f4"))
 
 
 @pytest.fixture(scope="module")
@@ -111,7 +111,7 @@ def large_file(tmp_path_factory):
 
 def _memory_of_reading(path, layout):
     mapped = np.memmap(path, "f4", "r", shape=(1, 4, 64_000, 64))
-    source = as_source(mapped if layout == "bhnd" else mapped.transpose(0, 2, 1, 3), "q", layout)
+    source = describe_argument(mapped if layout == "bhnd" else mapped.transpose(0, 2, 1, 3), "q").tokens(layout)
     out = np.zeros((1, 4, 1000, 64), "f4")
     source.read(Range(0, 1), Range(0, 4), Range(0, 1000), out)
     reset_peak()
@@ -130,7 +130,7 @@ def test_reading_a_map_lets_its_pages_go(large_file, layout):
 
 def _retained_by_scattered_reads(path):
     mapped = np.memmap(path, "f4", "r", shape=(64_000, 256))  # a quarter is read, in pieces of 16 KiB
-    source = as_source(mapped, "q")
+    source = describe_argument(mapped, "q").tokens()
     out = np.zeros((1, 1, 16, 256), "f4")
     before = resident_bytes()
     for start in range(0, 64_000, 64):
@@ -145,7 +145,7 @@ def test_scattered_reads_of_a_map_leave_no_pages_behind(large_file):
 def test_copy_on_write_maps_keep_what_was_changed(tmp_path):
     _, mapped = _map(tmp_path, (5000, 64), "c")
     mapped[1000:2000] = 7
-    source = as_source(mapped, "q")
+    source = describe_argument(mapped, "q").tokens()
     assert "copy-on-write" in source.description
     for _ in range(2):
         assert np.array_equal(read(source)[0, 0, 1000:2000], np.full((1000, 64), 7))
@@ -155,7 +155,7 @@ def test_writable_maps_keep_what_was_changed(tmp_path):
     _, mapped = _map(tmp_path, (5000, 64), "r+")
     mapped[1000:2000] = 7
     for _ in range(2):
-        assert np.array_equal(read(as_source(mapped, "q"))[0, 0, 1000:2000], np.full((1000, 64), 7))
+        assert np.array_equal(read(describe_argument(mapped, "q").tokens())[0, 0, 1000:2000], np.full((1000, 64), 7))
     assert np.array_equal(np.fromfile(tmp_path / "x.bin", "f4").reshape(5000, 64)[1000:2000], np.full((1000, 64), 7))
 
 
@@ -165,7 +165,7 @@ def _retained_by_prefetch(path, tmp_path):
         file["q"] = file["k"] = file["v"] = np.ones(mapped.shape, "f4")
     contiguous = open_file(tmp_path / "x.h5").q.source()
     before = resident_bytes()
-    for source in (contiguous, as_source(mapped, "q")):
+    for source in (contiguous, describe_argument(mapped, "q").tokens()):
         list(source.prefetch(Range(0, 1), Range(0, 4), Range(0, 64_000)))
     retained = resident_bytes() - before
     contiguous.close()
@@ -179,7 +179,7 @@ def test_prefetch_leaves_resident_memory_flat(large_file, tmp_path):
 
 def test_slices_of_disk_arrays_are_known_as_maps(tmp_path):
     q = open_file(qkv(tmp_path / "x.h5", normal((4, 100, 16)))).q
-    source = as_source(q[1:3], "q")
+    source = describe_argument(q[1:3], "q").tokens()
     assert isinstance(source, MemmapSource)
     assert source.identity["path"] == str(tmp_path / "x.h5")
     assert source.identity["offset"] == q.stored.offset + 100 * 16 * 4

@@ -17,7 +17,7 @@ from support.cases.storage_files import normal
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import InputWatch, describe_inputs
 from cqsa_arrays.engine import Inputs
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.integrity.content import sample_blocks, sampled_hash
 
 Q, K, V = normal((3, 24, 4))
@@ -99,7 +99,7 @@ def test_hidden_fill_values_do_no_harm_and_are_hashed_as_stored():
     padded = np.where(IDS[:, None] < 2, V, -9999)
     zarr.create_array("x.zarr", data=padded, attributes={"valid_range": [-9, 9], "_FillValue": -9999})
     assert_job(dense(Q, V[:18], V[:18]), "q.npy", "x.zarr", "x.zarr", mask=cqsa.lengths(18))
-    assert sampled_hash(cqsa.open("x.zarr").source()) == sampled_hash(as_source(padded, "v"))
+    assert sampled_hash(cqsa.open("x.zarr").source()) == sampled_hash(describe_argument(padded, "v").tokens())
 
 
 def test_numbers_outside_a_valid_range_are_refused():

@@ -13,7 +13,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.arguments import named_array
 from cqsa_arrays.calls.missing_values import is_finite
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, converted
+from cqsa_arrays.storage import converted, describe_argument
 from cqsa_arrays.storage.integrity.content import full_hash, sampled_hash, spread_hash
 from cqsa_arrays.storage.libraries import key_vectors
 from cqsa_arrays.storage.libraries.key_vectors import VectorChunks, along_keys, has_key_pieces
@@ -49,7 +49,7 @@ def folder(tmp_path, monkeypatch):
 
 
 def opened(given, argument="bias"):
-    return closing(as_source(named_array(given, argument, None, cqsa.Options()), argument))
+    return closing(describe_argument(named_array(given, argument, None, cqsa.Options()), argument).tokens())
 
 
 def read_keys(source, keys):

@@ -16,7 +16,7 @@ from support.fresh_process import in_fresh_process
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, converted
+from cqsa_arrays.storage import converted, describe_argument
 
 Q, K, V = 2 * normal((3, 24, 4))
 
@@ -135,7 +135,7 @@ def test_any_block_of_a_fortran_array(layout):
     array = normal((2, 3, 50_000, 2))
     in_npy("x", np.asfortranarray(array if layout == "bhnd" else array.swapaxes(1, 2)))
     for given in (cqsa.open("x.npy"), np.load("x.npy", mmap_mode="r"), np.load("x.npy")):
-        with closing(as_source(given, "k", layout)) as source:
+        with closing(describe_argument(given, "k").tokens(layout)) as source:
             assert np.array_equal(read(source), array)
             block = Range(1, 2), Range(1, 3), Range(77, 9000)
             assert np.array_equal(read(source, "f8", block), array[1:, 1:, 77:9000])
@@ -145,7 +145,7 @@ def _excess_bytes(references):
     """Return by how much reading each float64 array as float32 exceeds the memory that its source declares."""
     excess = []
     for array in (*map(cqsa.open, references), np.load(references[0], mmap_mode="r")):
-        source = converted(as_source(array, "bias"), np.dtype("f4"), "bias")
+        source = converted(describe_argument(array, "bias").tokens(), np.dtype("f4"), "bias")
         out = np.ones(source.shape, "f4")
         reset_peak()
         before = resident_bytes()

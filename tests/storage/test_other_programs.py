@@ -18,7 +18,7 @@ from support.cases.storage_files import normal
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 
 SHAPE, CHUNKS = (3, 200, 16), (1, 64, 16)
 DIMS = ("head", "time", "feature")
@@ -36,7 +36,7 @@ def test_tensorstore(driver) -> None:
     chunks = tensorstore.ChunkLayout(chunk_shape=CHUNKS)
     made = tensorstore.open(place, create=True, dtype="float32", shape=SHAPE, chunk_layout=chunks).result()
     made[:] = array
-    assert as_source(made, "q").cell == (1, *CHUNKS)
+    assert describe_argument(made, "q").tokens().cell == (1, *CHUNKS)
     for given in (made, "x.zarr")[: 1 if driver == "n5" else 2]:
         assert np.array_equal(cqsa.attention(given, given, given), cqsa.attention(array, array, array))
 

@@ -8,7 +8,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import LazyArray, as_source
+from cqsa_arrays.storage import LazyArray, describe_argument
 from cqsa_arrays.storage.parts import sources
 from cqsa_arrays.storage.sources import pair_arrays
 from cqsa_arrays.storage.sources.pair_arrays import PairArray
@@ -83,7 +83,7 @@ def test_random_pairs_are_those_of_the_array(form):
     for _ in range(8):
         shape = tuple(length if rng.random() < 0.75 else 1 for length in full)
         array = rng.integers(-99, 99, shape).astype("f4")
-        with closing(as_source(FORMS[form](array), "bias")) as source:
+        with closing(describe_argument(FORMS[form](array), "bias").tokens()) as source:
             pairs = PairArray(source)
             for _ in range(4):
                 batch = int(rng.integers(2))
@@ -96,7 +96,7 @@ def test_random_pairs_are_those_of_the_array(form):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_only_the_strips_of_the_keys_are_read_and_only_once(form):
-    with closing(as_source(FORMS[form](np.ones((1, 1, 1, 2000), "f4")), "bias")) as source:
+    with closing(describe_argument(FORMS[form](np.ones((1, 1, 1, 2000), "f4")), "bias").tokens()) as source:
         pairs = PairArray(source)
         for _ in range(9):
             pairs.read(0, Range(0, 1), np.arange(3), np.array([5, 6, 1500]))

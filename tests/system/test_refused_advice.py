@@ -9,7 +9,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.system.limits import processors
 from cqsa_arrays.system.maps import allocate
 
@@ -42,7 +42,7 @@ def test_processors_are_counted_without_their_affinity(monkeypatch):
 
 def test_a_memory_map_is_read_without_read_ahead(refusing):
     np.save("x.npy", X)
-    source = as_source(np.load("x.npy", mmap_mode="r"), "q")
+    source = describe_argument(np.load("x.npy", mmap_mode="r"), "q").tokens()
     block = Range(0, 1), Range(0, 1), Range(0, len(X))
     list(source.prefetch(*block))
     out = np.empty((1, 1, *X.shape), X.dtype)

@@ -16,7 +16,7 @@ from cqsa_arrays.operations.attention.reference.rows import reference_rows
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import DotProduct
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.verification.attention_rows import compare_rows
 from cqsa_arrays.verification.checks import tolerance_dtype
 from cqsa_arrays.verification.recomputation import compare_with_device
@@ -44,7 +44,7 @@ def judged(q, k, v, out, lse=None, *, scale=None, dtype="float32"):
 
 def rounding_of(q, k, v, *, scale=None, arithmetic="float32", mask=None, block_tokens=4096):
     scale = q.shape[1] ** -0.5 if scale is None else scale
-    sources = (as_source(array, name) for array, name in ((q, "q"), (k, "k"), (v, "v")))
+    sources = (describe_argument(array, name).tokens() for array, name in ((q, "q"), (k, "k"), (v, "v")))
     return reference_rows(
         *sources,
         np.arange(len(q)),

@@ -13,7 +13,7 @@ from cqsa_arrays.operations.attention.reference.rows import reference_rows
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.verification.attention_rows import compare_rows
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
@@ -164,7 +164,7 @@ def test_only_the_elements_of_the_negligible_weight_are_excused():
 )
 def test_a_weight_is_negligible_only_below_the_limit_of_its_type(arithmetic, has_float16_weights, gap, loops):
     arrays = np.array([[1.0], [(gap - 1) / gap]]), np.array([[0.0], [-gap]]), np.array([[1.0], [np.inf]])
-    sources = [as_source(array, name) for name, array in zip("qkv", arrays, strict=True)]
+    sources = [describe_argument(array, name).tokens() for name, array in zip("qkv", arrays, strict=True)]
     attention = Attention(Full(), DotProduct(1.0))
     exact = reference_rows(*sources, np.arange(2), attention=attention, arithmetic=arithmetic, loops=loops)
     out = np.full(exact.out.shape, np.nan)

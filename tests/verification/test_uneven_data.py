@@ -12,7 +12,7 @@ from cqsa_arrays.operations.attention.reference.rows import reference_rows
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.verification.attention_rows import compare_rows
 
 KERNELS = pytest.mark.parametrize("kernel", ["vector", "numba"])
@@ -82,7 +82,9 @@ def test_labels_whose_weights_count_as_zero(dtype, bandwidth, kernel):
     ],
 )
 def test_the_smallest_weight_depends_on_the_device(exponent, gpu_weights, factor, expected):
-    q, k, v = (as_source(np.array(x)[:, None], "x") for x in ([1.0], [0, exponent * np.log(2)], [0, 1.0]))
+    q, k, v = (
+        describe_argument(np.array(x)[:, None], "x").tokens() for x in ([1.0], [0, exponent * np.log(2)], [0, 1.0])
+    )
     attention = Attention(Full(), DotProduct(1.0))
     exact = reference_rows(q, k, v, np.array([0]), attention=attention, arithmetic="float32", gpu_weights=gpu_weights)
     assert compare_rows(factor * exact.out, None, exact, "float32").verdict == expected
@@ -100,7 +102,10 @@ def test_the_smallest_weight_depends_on_the_device(exponent, gpu_weights, factor
 )
 def test_truncation_counts_only_for_long_sums_that_cancel_on_a_gpu(keys, cancels, gpu_weights, error, expected):
     signs = np.repeat([1.0, -1.0], keys // 2) if cancels else np.tile([1.0, -1.0], keys // 2)
-    q, k, v = (as_source(x, "x") for x in (np.zeros((1, 1)), np.zeros((keys, 1)), np.tile(signs[:, None] + 0.01, 8)))
+    q, k, v = (
+        describe_argument(x, "x").tokens()
+        for x in (np.zeros((1, 1)), np.zeros((keys, 1)), np.tile(signs[:, None] + 0.01, 8))
+    )
     attention = Attention(Full(), DotProduct(1.0))
     exact = reference_rows(q, k, v, np.array([0]), attention=attention, arithmetic="float32", gpu_weights=gpu_weights)
     assert compare_rows(exact.out + error, None, exact, "float16").verdict == expected
@@ -108,7 +113,10 @@ def test_truncation_counts_only_for_long_sums_that_cancel_on_a_gpu(keys, cancels
 
 def test_keys_that_the_mask_hides_allow_no_truncation():
     signs = np.repeat([1.0, -1.0, 0.0], [1024, 1024, 14336])
-    q, k, v = (as_source(x, "x") for x in (np.zeros((1, 1)), np.zeros((16384, 1)), np.tile(signs[:, None] + 0.01, 8)))
+    q, k, v = (
+        describe_argument(x, "x").tokens()
+        for x in (np.zeros((1, 1)), np.zeros((16384, 1)), np.tile(signs[:, None] + 0.01, 8))
+    )
     attention = Attention(cqsa.causal(2047), DotProduct(1.0))
     exact = reference_rows(q, k, v, np.array([0]), attention=attention, arithmetic="float32", gpu_weights="float16")
     assert compare_rows(exact.out + 5e-5, None, exact, "float16").verdict == "failed"

@@ -11,9 +11,8 @@ from collections.abc import Mapping, Sequence
 
 from ...planner import Plan
 from ...planner.machine import Rates
-from ...storage import Layout
+from ...storage import Layout, describe_argument
 from ...storage.libraries.sliced import SlicedInput
-from ...storage.metadata.conventions import library_of
 from ...storage.sources.source import Source
 from .inputs import KnownInput, array_key
 
@@ -33,10 +32,6 @@ PART_S = 1e-3
 ASSUMED_THREADS = 4
 # An array that is computed for each read is hashed up to this size. It has few chunks, which its samples compute too.
 MAX_COMPUTED_BYTES = 64 << 20
-# Slices of these libraries are only read. Those of others, such as Dask, may take any time to compute.
-_STORING_LIBRARIES = frozenset(
-    ("h5netcdf", "h5py", "netCDF4", "numpy", "pandas", "scipy", "tables", "tensorstore", "zarr")
-)
 
 
 def cheap_to_hash(
@@ -76,9 +71,7 @@ def _is_stored(source: Source) -> bool:
     """Whether the elements of ``source`` are in a file or in memory, and not computed for each read."""
     if not isinstance(source, SlicedInput) or "path" in source.identity:
         return True
-    if library_of(source.array) == "xarray":
-        return source.array.chunks is None  # otherwise it holds an array of Dask
-    return library_of(source.array) in _STORING_LIBRARIES
+    return not describe_argument(source.array).is_computed
 
 
 def _total_hashing_s(names: list[str], known: Mapping[str, KnownInput], sources: Mapping[str, Source]) -> float:

@@ -8,16 +8,14 @@ from ...calls.request import Request
 from ...durable import InputWatch, KnownInput
 from ...durable.provenance.compared import times_show_writes
 from ...durable.provenance.finished import written_time_ns
-from ...storage import Layout
+from ...storage import Layout, describe_argument
 from ...storage.arguments.places import files_read_by
 from ...storage.integrity.content import sample_blocks
 from ...storage.libraries.host import MappedInput
 from ...storage.lookup.file_times import file_times
-from ...storage.metadata.conventions import library_of
 from ...storage.sources.inputs import Inputs
 from ...storage.sources.source import Source
 from ...system.errors import as_storage_error
-from ...system.library_internals import is_lazy_in_xarray
 from ...system.platforms import host
 
 
@@ -77,7 +75,7 @@ def _is_older(known: KnownInput, source: Source, written_ns: int) -> bool:
         is_writable_map = isinstance(source, MappedInput) and not times_show_writes(source)
         return not is_writable_map and not _is_newer(known, written_ns)
     array = getattr(source, "array", None)
-    if not (library_of(array) == "zarr" or is_lazy_in_xarray(array)):
+    if not describe_argument(array).reads_only_its_files:
         return False
     files = file_times(files_read_by(array))
     return bool(files) and all(max(file.mtime_ns, host.change_time_ns(file.path)) < written_ns for file in files)

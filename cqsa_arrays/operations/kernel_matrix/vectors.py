@@ -10,7 +10,7 @@ import numpy as np
 
 from ...calls.arguments import compute_dtype
 from ...scoring.ranges import Range
-from ...storage import DeviceSource, HostSource, as_source, common_dtype, converted, like, unconverted
+from ...storage import DeviceSource, HostSource, common_dtype, converted, describe_argument, like, unconverted
 from ...storage.arguments.pairing import Axis, axes_of, check_labels
 from ...storage.base.dtypes import BFLOAT16, element_dtype
 from ...storage.coordinates.stored_labels import StoredLabels, UnreadableLabels, UnreadableLabelsError
@@ -75,7 +75,7 @@ def read_vectors(given: Any, name: str, matrix_dtype: np.dtype) -> Vectors:
         if is_cupy(given) and given.ndim:  # it may have any strides: solvers store their bases by columns
             dtype = _product_dtype(matrix_dtype, element_dtype(given.dtype, "v"))
             return Vectors(given, name, given, dtype, given.data.device_id)
-        source = as_source(given, "v")
+        source = describe_argument(given, "v").tokens()
     except ArgumentError as error:
         raise error.renamed(name) from None
     with closing(source):

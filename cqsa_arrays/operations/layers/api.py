@@ -11,8 +11,8 @@ from typing import Any
 from ...calls.arguments import check_layout, checked_flag, checked_integer, shown
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
+from ...storage import describe_argument
 from ...storage.metadata.tensors import refuse_unreadable
-from ...storage.opening.parameters import read_whole
 from ...system.errors import ArgumentError
 from ..entry import Array, Call, operation
 from .activations import ACTIVATIONS
@@ -326,7 +326,7 @@ def rotary(
            [0.54 , 0.841]])
     """
     if frequencies is not None:
-        values = read_whole(frequencies, "frequencies")
+        values = describe_argument(frequencies, "frequencies").values()
         if values.ndim != 1 or not values.size:
             raise ArgumentError("frequencies", f"shape {values.shape}", "a vector", "Pass one number for each pair.")
         frequencies = tuple(_checked_number(value, "frequencies") for value in values.tolist())

@@ -21,10 +21,9 @@ from ...calls.options import DEFAULTS, Options
 from ...calls.prepare import checked_request
 from ...calls.request import Request
 from ...scoring.masking.condition import causal_offsets
-from ...scoring.recipes import has_labels
+from ...storage import describe_argument
 from ...storage.arguments.matching import compare_head_labels
-from ...storage.opening.meanings import is_stored
-from ...storage.opening.parameters import read_whole
+from ...storage.arguments.meanings import is_stored
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..entry import Array, Call, operation
@@ -131,7 +130,7 @@ def linear_attention(
     )  # fmt: skip
     facts = cached_check(_checked_facts, request, decay is not None)  # the passes depend on the shapes
     decays = _decays(decay, facts.heads, facts.key_heads)
-    if is_stored(decay) or (has_labels(decay) and getattr(decay, "ndim", 0) > 0):
+    if is_stored(decay) or (describe_argument(decay).has_indexes and getattr(decay, "ndim", 0) > 0):
         q, k = (named_array(request.argument(name), name, layout, options) for name in "qk")
         compare_head_labels(decay, "decay", q, k, layout)
     offsets = _known_offsets(facts.offsets)
@@ -196,7 +195,7 @@ def _decays(decay: Any, heads: int, key_heads: int) -> tuple[float, ...]:
     """
     if decay is None:
         decay = 1.0
-    decays = np.asarray(decay if isinstance(decay, Real) else read_whole(decay, "decay"))
+    decays = np.asarray(decay if isinstance(decay, Real) else describe_argument(decay, "decay").values())
     if decays.ndim > 1 or decays.size not in (1, heads, key_heads):
         expected = "a number" if heads == 1 else f"a number, or one for each of the {heads} heads"
         raise ArgumentError("decay", f"an array of shape {decays.shape}", expected, "Leave it out for no decay.")

@@ -14,6 +14,7 @@ from ..coordinates.file_variables import FileVariable, file_variable, opened_var
 from ..coordinates.joining import joined_coordinates
 from ..coordinates.reading import Coordinates
 from ..coordinates.stored_labels import LEVELS
+from ..kinds.describe import describe_argument
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.dask_arrays import loaded
 from ..libraries.sliced import read_errors
@@ -37,7 +38,6 @@ from ..metadata.storable import storable, with_readable_gaps
 from ..metadata.valid_range import limit_attributes, xarray_limits
 from ..opening.disk_array import DiskArray
 from ..sources.stored_array import JOINED, StoredArray
-from .dimensions import own_dimensions
 
 Lengths = Mapping[str, int]
 """The dimensions whose coordinates are wanted, with their lengths."""
@@ -133,7 +133,7 @@ def _fits(dimensions: tuple[Any, ...], shape: tuple[int, ...], wanted: Lengths) 
 
 
 def _of_stored(stored: StoredArray, locking: Locking, wanted: Lengths) -> dict[str, Variable]:
-    names = own_dimensions(DiskArray(stored, locking))
+    names = describe_argument(DiskArray(stored, locking)).own_dimensions
     if names is None:
         return {}
     if stored.kind == JOINED:

@@ -7,162 +7,20 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import numpy as np
-
-from ...scoring.ranges import Range
 from ..base.layout import Layout
 from ..base.output_names import RESERVED_NAMES, is_storable_name
-from ..coordinates.file_variables import file_variable
-from ..coordinates.stored_labels import StoredLabels, UnreadableLabelsError, as_labels, labels_of_variable
+from ..kinds.describe import describe_argument
+from ..kinds.labelled import labels_of_dimension
 from ..libraries.dask_arrays import dask_array_in, loaded
-from ..libraries.sliced import is_frame
-from ..lookup.inspection import opened
-from ..metadata.conventions import library_of
-from ..metadata.dataset_names import name_in_file
-from ..metadata.views import viewed_dataset
-from ..opening.adapters import is_dataset
-from ..opening.disk_array import DiskArray
 from ..sources.source import TokenSource
-from ..sources.stored_array import HDF5_KINDS
-from ..zarr import store as zarr_store
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
-# A longer coordinate without an index is not loaded, because it would take memory outside the budget.
-MAX_LOADED_LABELS = 1 << 20
-# It is read in blocks of this many labels, because each read of a lazy array has a fixed cost.
-BLOCK_LABELS = 1 << 16
-
-
-class CoordinateLabels(StoredLabels):
-    """The labels of a coordinate of xarray that is too long or unfit for a pandas index. They reorder nothing."""
-
-    def __init__(self, coordinate: Any) -> None:
-        self._coordinate = coordinate
-        lazy = dask_array_in(coordinate)
-        self.place = f"coordinate {id(coordinate)}" if lazy is None else lazy.name
-        self.dimension = coordinate.dims[0]
-        self._block: tuple[Range, np.ndarray] | None = None
-
-    def __len__(self) -> int:
-        return len(self._coordinate)
-
-    def __getitem__(self, part: slice) -> np.ndarray:
-        start, stop, _ = part.indices(len(self))
-        block = self._block
-        if block is None or start < block[0].start or stop > block[0].stop:
-            block = self._read(Range(start, min(len(self), max(stop, start + BLOCK_LABELS))))
-            self._block = block
-        indices, labels = block
-        return labels[start - indices.start : stop - indices.start]
-
-    def _read(self, indices: Range) -> tuple[Range, np.ndarray]:
-        try:
-            labels = np.asarray(loaded(self._coordinate[indices.slice]).values)
-        except Exception as error:  # a lazy array may run any code
-            raise UnreadableLabelsError(f"the coordinate {self.dimension!r} cannot be read: {error!r}") from error
-        return indices, as_labels(labels, {}) if labels.dtype.kind in "SU" else labels
-
-    @property
-    def reordering_advice(self) -> str:
-        by_label = f"To pair them by label, give the coordinate an index, with set_xindex({self.dimension!r})."
-        return f"{by_label} To pair them by position, pass .values."
-
-
-def dimension_names(array: Any) -> tuple[Any, ...] | None:
-    """Return the names of the dimensions of ``array``; None unless it has one for each."""
-    if isinstance(array, DiskArray):
-        return array.stored.dimensions
-    if is_frame(array) or not hasattr(array, "shape"):
-        return None
-    dataset = viewed_dataset(array)
-    if dataset is not None and not array.dtype.shape:
-        array = dataset
-    if is_dataset(array):
-        from ..h5.stored import dimensions
-
-        return dimensions(array)
-    if library_of(array) == "zarr":
-        return zarr_store.dimensions(array)
-    # xarray has ``dims``; netCDF4 and h5netcdf have ``dimensions``.
-    names = getattr(array, "dims", None) or getattr(array, "dimensions", None)
-    return names if isinstance(names, tuple) and len(names) == len(array.shape) else None
-
-
-def own_dimensions(array: Any) -> tuple[Any, ...] | None:
-    """Like ``dimension_names``, but a coordinate in HDF5, such as "data.nc:/time", names its own dimension."""
-    names = dimension_names(array)
-    if names is not None:
-        return names
-    if isinstance(array, DiskArray) and array.ndim == 1:
-        stored = array.first_part().stored
-        if stored.kind in HDF5_KINDS:
-            from ..h5.links import encoded
-
-            with opened(stored.path, array.locking) as file:
-                return own_dimensions(file[encoded(stored.name)])
-    if is_dataset(array) and array.ndim == 1 and array.is_scale:
-        from ..h5.links import decoded
-
-        path = name_in_file(array)
-        if path:
-            return (decoded(path).rpartition("/")[2],)
-    return None
 
 
 def is_generated(name: Any) -> bool:
     """Whether xarray or netCDF made up the name of this dimension."""
     return bool(_GENERATED.match(str(name)))
-
-
-def indexes_of(array: Any) -> list[Any]:
-    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays."""
-    if library_of(array) == "xarray" and hasattr(type(array), "xindexes"):
-        return [_labels_of(array, name) for name in dimension_names(array) or ()]
-    return list(array.axes) if is_frame(array) else []
-
-
-def pandas_index(array: Any, dimension: Any) -> Any:
-    """Return the pandas index of a dimension of a DataArray; None if it has no index, or one of another kind."""
-    index = array.xindexes.get(dimension)
-    if index is None:
-        return None
-    try:
-        return index.to_pandas_index()
-    except TypeError:
-        return None
-
-
-def _labels_of(array: Any, dimension: Any) -> Any:
-    """Return the labels of a dimension of a DataArray, from its index or else its coordinate; None if it has none."""
-    index = pandas_index(array, dimension)
-    if index is not None:
-        return index
-    coordinate = array.coords.variables.get(dimension)
-    if coordinate is None or coordinate.dims != (dimension,):
-        return None
-    if len(coordinate) > MAX_LOADED_LABELS:
-        return CoordinateLabels(coordinate)
-    try:
-        index = loaded(coordinate).to_index().to_flat_index()
-        if index.dtype == object:
-            hash(tuple(index))  # labels must be hashable to be matched
-    except Exception:  # noqa: BLE001 - labels may be any objects, and must not end a call that needs none
-        return CoordinateLabels(coordinate)
-    return index
-
-
-def stored_labels_of(array: Any) -> list[StoredLabels | None]:
-    """Return the labels that the files of ``array`` have for each axis; an empty list if it is in no such file.
-
-    Parts are joined in the present layout of ``array``.
-    """
-    if isinstance(array, DiskArray):
-        return array.labels()
-    variable = file_variable(array)
-    if variable is None:
-        return []
-    return labels_of_variable(variable, variable.shape if is_dataset(array) else tuple(array.shape))
 
 
 def is_file_name(name: object) -> bool:
@@ -231,8 +89,8 @@ def _add_spanning_coordinates(result: Any, owner: Any, tokens: Any) -> None:
     def is_shared(dimension: Any) -> bool:
         if owner.sizes[dimension] != result.sizes.get(dimension):
             return False
-        labels = _labels_of(owner, dimension)
-        result_labels = _labels_of(result, dimension)
+        labels = labels_of_dimension(owner, dimension)
+        result_labels = labels_of_dimension(result, dimension)
         if all(hasattr(index, "equals") for index in (labels, result_labels)):
             return bool(labels.equals(result_labels))
         return bool(dimension != tokens)
@@ -288,4 +146,4 @@ def data_array(array: Any, coordinates: Mapping[Any, Any], dimensions: Sequence[
 
 
 def _name_by_axis(array: Any, source: TokenSource) -> dict[str, Any]:
-    return dict(zip(source.layout.name, own_dimensions(array) or (), strict=False))
+    return dict(zip(source.layout.name, describe_argument(array).own_dimensions or (), strict=False))

@@ -30,13 +30,12 @@ from ..coordinates.labels import (
     permutation,
 )
 from ..coordinates.stored_labels import StoredLabels
+from ..kinds.describe import MatchedArray, describe_argument
 from ..libraries.sliced import is_frame
 from ..metadata.conventions import joined_variables, library_of
-from ..opening.adapters import MatchedArray, as_source, check_open
 from ..opening.disk_array import DiskArray
-from ..opening.parameters import read_whole
 from ..parts.agreement import check_joined_variables
-from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
+from .dimensions import is_generated
 from .pairing import Axis, check_labels
 from .parameter_labels import Parameter, kept_axes, with_file_labels
 
@@ -279,11 +278,11 @@ def _rebuild(
         # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
         ids = arguments["query_ids"]
         key_labels = axes["k"].labels_of("n")
-        if any(permutation(labels, key_labels) is not None for labels in indexes_of(ids)):
+        if any(permutation(labels, key_labels) is not None for labels in describe_argument(ids).indexes):
             arguments["key_ids"] = ids
         else:  # both sides follow the queries of the call
             is_transposed = False
-            _compare_with_values(next(reversed(indexes_of(ids)), None), "query_ids", "kn", axes)
+            _compare_with_values(next(reversed(describe_argument(ids).indexes), None), "query_ids", "kn", axes)
     for name, partners in recipe.partners.items():
         array: Any = arguments.get(name)
         if not (has_labels(array) and array.ndim):
@@ -319,18 +318,20 @@ def _compare(parameter: Parameter, axes: Mapping[str, _Axes]) -> None:
 
 def _compared(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
     """Return the values of a small labelled array as they are. Raises ArgumentError if its labels contradict that."""
-    names = dimension_names(array) or [None] * array.ndim
-    own_axes = [Axis(*pair) for pair in zip(names, indexes_of(array), strict=True)]
+    names = describe_argument(array).dimensions or [None] * array.ndim
+    own_axes = [Axis(*pair) for pair in zip(names, describe_argument(array).indexes, strict=True)]
     _compare(Parameter(argument, own_axes, partners), axes)
-    return read_whole(array, argument)
+    return describe_argument(array, argument).values()
 
 
 def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
     """Return the values of a small labelled array, with each axis in the order of its partner in ``partners``."""
-    if dimension_names(array) == tuple(axes[partner[0]].name_of(partner[1]) for partner in reversed(partners)):
+    if describe_argument(array).dimensions == tuple(
+        axes[partner[0]].name_of(partner[1]) for partner in reversed(partners)
+    ):
         array = array.T
-    values = read_whole(array, argument)
-    indexes = indexes_of(array)
+    values = describe_argument(array, argument).values()
+    indexes = describe_argument(array).indexes
     for axis, (labels, partner) in enumerate(zip(indexes, partners, strict=True)):
         _compare_with_values(labels, argument, partner, axes)
         name = partner[0]
@@ -357,19 +358,20 @@ def _yields_to_keys(labels: Any, query_labels: Any, key_labels: Any) -> bool:
 
 def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
     """Return the axes of an input; empty ones if it has no names or labels."""
-    check_open(array, argument)
+    described = describe_argument(array, argument)
+    described.check_open()
     if isinstance(array, DiskArray) and array.stored.has_parts:
         return _axes_of_parts(array, argument, layout)
     if library_of(array) == "netCDF4" and len(joined_variables(array)) > 1:
         check_joined_variables(joined_variables(array), argument)
-    names = dimension_names(array) or ()
-    labels = indexes_of(array)
+    names = described.dimensions or ()
+    labels = described.indexes
     if not (names or labels):
         return _Axes()
-    if has_labels(array):  # only its rank decides its layout, so it need not be opened
+    if described.has_indexes:  # only its rank decides its layout, so it need not be opened
         return _Axes(parse_layout(layout, array.ndim, argument).name, names, labels)
-    with closing(as_source(array, argument, layout)) as source:
-        return _Axes(source.layout.name, names, labels or stored_labels_of(array))
+    with closing(described.tokens(layout)) as source:
+        return _Axes(source.layout.name, names, labels or described.stored_labels)
 
 
 def _axes_of_parts(array: DiskArray, argument: str, layout: str | Layout | None) -> _Axes:
@@ -378,7 +380,7 @@ def _axes_of_parts(array: DiskArray, argument: str, layout: str | Layout | None)
     names = first.stored.dimensions or ()
     if not (names or any(part.dimensions for part in array.stored.parts)):
         return _Axes()
-    with closing(as_source(first.as_recorded(), argument, layout)) as source:
+    with closing(describe_argument(first.as_recorded(), argument).tokens(layout)) as source:
         letters = source.layout.name
     if array.stored.is_recorded:
         return _Axes(letters, names) if names else _Axes()

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from ...system.errors import ArgumentError
 from ...system.wording import Phrase
 from ..coordinates.labels import are_positions, check_levels, check_positions, comparing
-from ..libraries.sliced import is_frame
-from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
+from ..kinds.describe import describe_argument
+from .dimensions import is_generated
 
 
 class Axis(NamedTuple):
@@ -23,12 +23,11 @@ class Axis(NamedTuple):
 
 def axes_of(array: Any) -> list[Axis]:
     """Return each axis of ``array``; no axes if it has neither names nor labels."""
-    if is_frame(array):
-        return [Axis(None, labels) for labels in indexes_of(array)]
-    names = dimension_names(array)
+    argument = describe_argument(array)
+    names = argument.dimensions
     if not names:
-        return []
-    labels = indexes_of(array) or stored_labels_of(array) or [None] * len(names)
+        return [Axis(None, labels) for labels in argument.indexes]
+    labels = argument.indexes or argument.stored_labels or [None] * len(names)
     return [Axis(*pair) for pair in zip(names, labels, strict=True)]
 
 

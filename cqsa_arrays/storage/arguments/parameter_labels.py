@@ -16,12 +16,12 @@ from ...scoring.recipes import Recipe, keeps_labels
 from ...system.errors import ArgumentError, CqsaError
 from ..coordinates.file_variables import file_variable
 from ..coordinates.stored_labels import StoredLabels, UnreadableLabelsError
+from ..kinds.labelled import MAX_LOADED_LABELS
+from ..kinds.stored import joined_along_tokens
 from ..opening.disk_array import DiskArray
-from ..opening.meanings import is_stored
 from ..opening.named import Opener
-from ..opening.parameters import joined_along_tokens
 from ..opening.references import parse_reference
-from .dimensions import MAX_LOADED_LABELS
+from .meanings import is_stored
 from .pairing import Axis, axes_of
 
 P = ParamSpec("P")
@@ -79,7 +79,7 @@ class KeptLabels(StoredLabels):
 
 
 def kept_axes(values: Any, argument: str) -> list[Axis]:
-    """Return the axes of ``values``, which ``read_whole`` has accepted; no axes if none has labels."""
+    """Return the axes of ``values``, whose values have been read; no axes if none has labels."""
     if type(values) in _UNLABELLED:
         return []
     array = _opened(values, argument)

@@ -20,6 +20,7 @@ from ...system.platforms import host
 from ...system.platforms.portable import MappedFile
 from ..base.overlap import at_address, share_elements
 from ..integrity.byte_samples import own_bytes
+from ..kinds.hdf5 import Hdf5Dataset, is_dataset
 from ..libraries.backing import backing_arrays
 from ..libraries.blosc_chunks import local_folder
 from ..libraries.host import MappedInput, memory_owner
@@ -27,7 +28,6 @@ from ..libraries.sliced import NETCDF_LOCK, SlicedInput
 from ..metadata.conventions import joined_variables, library_of
 from ..metadata.dataset_names import name_in_file
 from ..metadata.dataset_storage import storage_kind
-from ..opening.adapters import is_dataset, virtual_array
 from ..opening.disk_array import DiskArray
 from ..parts.sources import PartsInput
 from ..sources.source import Source
@@ -243,7 +243,7 @@ def _places_of_array(array: Any) -> Iterator[FileRegion]:
     yield from filter(None, map(place_of_array, arrays))
     if is_dataset(array):
         with suppress(CqsaError):  # the library that wraps it may read what we would refuse
-            array = virtual_array(array, "out")
+            array = Hdf5Dataset(array, "out").as_parts()
     if isinstance(array, DiskArray):
         yield from _places_of_stored(array.stored)
 

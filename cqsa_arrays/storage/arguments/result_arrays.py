@@ -14,8 +14,8 @@ from ...system.gpu_scope import scope_of
 from ...system.maps import allocate
 from ...system.wording import type_phrase
 from ..base.dtypes import BFLOAT16
+from ..kinds.describe import describe_argument
 from ..libraries.dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode, torch_of
-from ..opening.adapters import as_source
 
 
 def dlpack_importer(model: Any) -> Callable[[Any], Any] | None:
@@ -70,7 +70,7 @@ def check_like(array: Any, model: Any) -> None:
     """
     try:
         converted = like(array, model)
-        dtype = array.dtype if converted is array else as_source(converted, "dtype").dtype
+        dtype = array.dtype if converted is array else describe_argument(converted, "dtype").tokens().dtype
         reason = None if dtype == array.dtype else f"it converts them to {dtype}"
     except DLPACK_ERRORS as error:
         reason = str(error)

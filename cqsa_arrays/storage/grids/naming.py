@@ -6,13 +6,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ..arguments.dimensions import is_generated, own_dimensions
+from ..arguments.dimensions import is_generated
+from ..kinds.describe import describe_argument
 from .patches import Patches
 
 
 def grid_dimensions(patches: Patches) -> tuple[str, ...]:
     """Return the names of the axes of the grid; none if its array has none, or if a program has made any up."""
-    names = own_dimensions(patches.array)
+    names = describe_argument(patches.array).own_dimensions
     if not names:
         return ()
     grid_names = [names[axis] for axis in patches.geometry.axes]

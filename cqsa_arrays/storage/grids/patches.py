@@ -20,8 +20,8 @@ from ..base.dtypes import element_dtype
 from ..base.layout import Layout
 from ..base.placement import Indices
 from ..base.selection import select
-from ..opening.adapters import is_dataset
-from ..opening.boxes import open_boxes
+from ..kinds.describe import describe_argument
+from ..kinds.hdf5 import is_dataset
 from ..opening.disk_array import DiskArray
 from ..sources.box_source import BoxSource
 from ..sources.flags import flags_error, refuse_flags
@@ -142,7 +142,7 @@ class Patches(SourceMaker):
     def open_cells(self) -> BoxSource:
         """Open its array; the caller closes it. Raises as ``source``."""
         expects_gaps = self.geometry.fill is not None or self.geometry.is_presence
-        cells = open_boxes(self.array, ARRAY, expects_gaps=expects_gaps)
+        cells = describe_argument(self.array, ARRAY).boxes(expects_gaps=expects_gaps)
         if cells.shape != self.geometry.array_shape:
             cells.close()
             expected = f"the shape that it had when its patches were made, {shape_text(self.geometry.array_shape)}"

@@ -43,7 +43,7 @@ from ..metadata.conventions import (
 from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.tensors import refuse_unreadable
-from ..metadata.views import RowSliced, viewed_dataset
+from ..metadata.views import RowSliced, element_shape, viewed_dataset
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
 from ..sources.chunk_cache import PIECE_BYTES, Box, is_tall
 from ..sources.source import Source
@@ -159,6 +159,11 @@ class FrameArray:
             return block.to_numpy(self.dtype)
         values = block.to_numpy(np.float64, na_value=np.nan)  # Arrow's booleans take no 0, and its integers no False
         return np.ma.MaskedArray(np.where(missing, 0, values).astype(self.dtype), missing)
+
+
+def has_own_slicing(array: Any) -> bool:
+    """Whether ``array`` looks like one of NumPy, although only ``sliceable`` gives it the same slices."""
+    return is_frame(array) or viewed_dataset(array) is not None or bool(element_shape(array))
 
 
 def sliceable(array: Any, argument: str) -> Any:

@@ -1,1 +1,1 @@
-"""From what a user passes, such as a file name or an array of any library, to an open input."""
+"""Open the arrays that a name, a pattern or a list of files stands for."""

@@ -16,7 +16,7 @@ from .source import Source, WrappedSource
 class BoxSource(Source):
     """An array of ``shape`` that is read box by box. Several threads may read at the same time.
 
-    ``open_boxes`` chooses the subclass.
+    ``Argument.boxes`` chooses the subclass.
     """
 
     shape: Shape

@@ -126,7 +126,7 @@ class WrappedSource(Source):
 class TokenSource(Source):
     """An input that is read block by block. ``read`` and ``prefetch`` may run in different threads at the same time.
 
-    ``adapters.as_source`` chooses the subclass, which implements ``read`` and may override the other methods.
+    ``Argument.tokens`` chooses the subclass, which implements ``read`` and may override the other methods.
     """
 
     shape: Shape4  # (batch, heads, tokens, head_dim)

@@ -23,13 +23,14 @@ from ..base.dtypes import SLICE_BYTES
 from ..base.rawfile import RawFile
 from ..base.strides import compact_slices
 from ..grids.missing import MissingCells
+from ..kinds.describe import describe_argument
+from ..kinds.hdf5 import is_dataset
 from ..libraries.host import WINDOW_BYTES, MappedPages, base_memmap
 from ..libraries.netcdf_cache import has_fixed_cache, limited_cache
 from ..libraries.sliced import LIBRARY_BYTES, NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
 from ..metadata.dataset_storage import has_external_files
 from ..metadata.netcdf import DEFAULT_FILLS
-from ..opening.adapters import check_open, is_dataset
 from ..zarr.store import enclosing_store
 from .creation import no_room_error, require_room
 from .netcdf_gaps import NetcdfGaps, marking_bytes
@@ -415,7 +416,7 @@ def is_on_disk(array: Any) -> bool:
 
 def disk_target(array: Any) -> DiskTarget:
     """Return the target for an array that ``is_on_disk``, or for a NumPy array. Raises ArgumentError."""
-    check_open(array, "out")
+    describe_argument(array, "out").check_open()
     if isinstance(array, np.ndarray):
         return ArrayTarget(array)
     if is_dataset(array):

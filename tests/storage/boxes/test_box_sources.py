@@ -19,7 +19,7 @@ from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.base import tiles
 from cqsa_arrays.storage.base.rawfile import RawFile
 from cqsa_arrays.storage.base.tiles import key_of, shape_of
@@ -68,7 +68,7 @@ def test_random_boxes_and_hashes(tmp_path, monkeypatch, form):
             for source in (cells, cells.with_map(), cells, cells):
                 box = random_box(rng, shape)
                 np.testing.assert_array_equal(source.read(box), array[key_of(box)], strict=True)
-            tokens = as_source(array.reshape(recorded_shape(shape)), "array", recorded_layout(shape))
+            tokens = describe_argument(array.reshape(recorded_shape(shape)), "array").tokens(recorded_layout(shape))
             for hash_of in (sampled_hash, spread_hash, full_hash):
                 assert hash_of(cells) == hash_of(cells.innermost) == hash_of(tokens), (shape, hash_of)
 
@@ -77,7 +77,7 @@ def test_random_boxes_and_hashes(tmp_path, monkeypatch, form):
 def test_hashes_of_arrays_that_are_not_sampled_whole(tmp_path, shape):
     rng = np.random.default_rng(0)
     array = rng.random(shape, "f4")
-    tokens = as_source(array.reshape(recorded_shape(shape)), "array", recorded_layout(shape))
+    tokens = describe_argument(array.reshape(recorded_shape(shape)), "array").tokens(recorded_layout(shape))
     with cells_of(in_hdf5(tmp_path / "x.h5", array, chunks=(*shape[:-1], shape[-1] // 2))) as cells:
         for hash_of in (sampled_hash, spread_hash, full_hash):
             assert hash_of(cells.innermost) == hash_of(tokens)

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.boxes import nan_search
-from cqsa_arrays.storage.opening.boxes import open_boxes
 
 
 @pytest.mark.parametrize("threads", [1, 2, 3])
@@ -19,6 +19,8 @@ def test_nan_are_counted_wherever_they_are(tmp_path, monkeypatch, threads, in_fi
         array = np.zeros((7, 30_000, 8), "f4")
         array.flat[rng.choice(array.size, count, replace=False)] = np.nan
         np.save(tmp_path / f"{count}.npy", array)
-        with closing(open_boxes(cqsa.open(tmp_path / f"{count}.npy") if in_file else array, "out")) as source:
+        with closing(
+            describe_argument(cqsa.open(tmp_path / f"{count}.npy") if in_file else array, "out").boxes()
+        ) as source:
             assert not nan_search.has_more_nan(source, count, threads)
             assert nan_search.has_more_nan(source, count - 1, threads)

@@ -21,7 +21,7 @@ from support.cases.storage_files import (
 from support.systems import needs_posix
 
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import Layout, as_source, dataset, open_file
+from cqsa_arrays.storage import Layout, dataset, describe_argument, open_file
 from cqsa_arrays.storage.h5.chunked import FILTER_COPIES, LIBRARY_BYTES, ChunkedSource
 from cqsa_arrays.storage.reading.contiguous import ContiguousSource
 from cqsa_arrays.system.errors import ArgumentError, StorageError
@@ -121,13 +121,13 @@ def test_open_h5py_data_set_is_read_by_position_if_read_only_and_through_h5py_if
     array = normal((20, 8))
     path = qkv(tmp_path / "x.h5", array)
     with h5py.File(path, "r") as file:
-        source = as_source(file["q"], "q")
+        source = describe_argument(file["q"], "q").tokens()
         assert isinstance(source, ContiguousSource)
         assert np.array_equal(read(source)[0, 0], array)
         source.close()
     with h5py.File(path, "r+") as file:
         file["q"][3] = 5
-        source = as_source(file["q"], "q")
+        source = describe_argument(file["q"], "q").tokens()
         assert "open for writing" in source.description
         assert np.array_equal(read(source)[0, 0, 3], np.full(8, 5))
         source.close()
@@ -137,7 +137,7 @@ def test_open_h5py_data_set_is_read_by_position_if_read_only_and_through_h5py_if
 def test_h5py_file_in_memory_is_read(tmp_path):
     with h5py.File(tmp_path / "none.h5", "w", driver="core", backing_store=False) as file:
         file["q"] = normal((20, 8))
-        source = as_source(file["q"], "q")
+        source = describe_argument(file["q"], "q").tokens()
         list(source.prefetch(Range(0, 1), Range(0, 1), Range(0, 20)))
         assert np.array_equal(read(source)[0, 0], normal((20, 8)))
         source.close()
@@ -337,7 +337,9 @@ def test_a_signalling_nan_is_read_without_a_warning(tmp_path, form):
         file.create_dataset("q", data=array, chunks=(6, 8) if form == "chunked" else None)
     np.save(tmp_path / "x.npy", array)
     arrays = {"array": array, "mapped": np.load(tmp_path / "x.npy", mmap_mode="r")}
-    source = as_source(arrays[form], "q") if form in arrays else dataset(f"{tmp_path}/x.h5:/q").source()
+    source = (
+        describe_argument(arrays[form], "q").tokens() if form in arrays else dataset(f"{tmp_path}/x.h5:/q").source()
+    )
     with closing(source), warnings.catch_warnings():
         warnings.simplefilter("error")
         found = read(source, "f8")[0, 0]

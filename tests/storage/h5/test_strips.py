@@ -16,7 +16,7 @@ from support.peak import added_by
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, full_hash
+from cqsa_arrays.storage import describe_argument, full_hash
 from cqsa_arrays.storage.base.tiles import intersection, key_of, shape_of
 from cqsa_arrays.storage.h5 import chunked, slabs, strips
 
@@ -111,7 +111,7 @@ def read_all(x):
 
 def hash_all(x):
     with closing(cqsa.open("x.h5:/x").source()) as source:
-        assert full_hash(source) == full_hash(as_source(x, "x"))
+        assert full_hash(source) == full_hash(describe_argument(x, "x").tokens())
 
 
 def compare(x):
@@ -189,7 +189,7 @@ def test_the_budget_does_not_grow_with_chunks_without_filters():
 
 
 def _peak_and_charge_of_scattered_reads(path):
-    with h5py.File(path) as file, closing(as_source(file["x"], "k")) as source:
+    with h5py.File(path) as file, closing(describe_argument(file["x"], "k").tokens()) as source:
         out = np.empty((1, 1, 1, 2), "f4")
 
         def read_rows(rows):

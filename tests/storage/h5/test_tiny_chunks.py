@@ -16,7 +16,7 @@ from support.cases.storage_files import normal, peak_bytes, read, reset_peak, re
 from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, dataset
+from cqsa_arrays.storage import dataset, describe_argument
 from cqsa_arrays.storage.h5 import chunkmap
 from cqsa_arrays.storage.h5.slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, METADATA_CACHE_BYTES, _split_axes, read_slab
 from cqsa_arrays.storage.lookup.inspection import opened
@@ -73,10 +73,13 @@ def test_reads_of_many_chunks_are_exact(one_token_a_chunk):
 def test_source_counts_the_bytes_that_a_read_of_tiny_chunks_touches(one_token_a_chunk, tmp_path):
     with closing(dataset(f"{one_token_a_chunk}:/q").source()) as source:
         assert source.touched_bytes == CHUNKS_AT_ONCE * CHUNK_BYTES
-    with h5py.File(one_token_a_chunk, "r", rdcc_nbytes=5000) as file, closing(as_source(file["q"], "q")) as source:
+    with (
+        h5py.File(one_token_a_chunk, "r", rdcc_nbytes=5000) as file,
+        closing(describe_argument(file["q"], "q").tokens()) as source,
+    ):
         assert source.held_bytes > 5000 + 170 * MANY  # the caller's file has larger caches
     np.save(tmp_path / "x.npy", normal((5, 4)))
-    with closing(as_source(np.load(tmp_path / "x.npy"), "q")) as source:
+    with closing(describe_argument(np.load(tmp_path / "x.npy"), "q").tokens()) as source:
         assert source.touched_bytes == 0
 
 

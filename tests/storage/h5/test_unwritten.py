@@ -9,16 +9,16 @@ import h5py
 import netCDF4
 import numpy as np
 import pytest
+from cqsa_arrays.storage.opening.adapters import as_source
 from h5py import h5d, h5p, h5s, h5t
 from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, full_hash, sampled_hash
+from cqsa_arrays.storage import describe_argument, full_hash, sampled_hash
 from cqsa_arrays.storage.h5 import chunked, slabs
 from cqsa_arrays.storage.integrity import content
-from cqsa_arrays.storage.opening.boxes import open_boxes
 
 X = normal((3000, 24))
 WRITTEN = 1200
@@ -205,7 +205,7 @@ def test_stored_chunks_are_read_only_if_there_are_any(written_rows, compression,
         dataset = file["x"]
         h5py.h5i.inc_ref(dataset.id)
         watched = WatchedId(dataset.id.id)
-        with closing(as_source(h5py.Dataset(watched), "x")) as source:
+        with closing(describe_argument(h5py.Dataset(watched), "x").tokens()) as source:
             out = np.empty(source.shape, "f4")
             source.read(Range(0, 1), Range(0, 1), Range(0, 4000), out)
     assert np.array_equal(out[0, 0], expected)
@@ -234,8 +234,8 @@ def test_random_files_agree_with_h5py():
         with ExitStack() as stack:
             mode = rng.choice([None, "r", "r+"])
             array = stack.enter_context(h5py.File(f"{number}.h5", mode))["x"] if mode else cqsa.open(f"{number}.h5:/x")
-            tokens = stack.enter_context(closing(as_source(array, "k")))
-            boxes = stack.enter_context(closing(open_boxes(array, "k")))
+            tokens = stack.enter_context(closing(describe_argument(array, "k").tokens()))
+            boxes = stack.enter_context(closing(describe_argument(array, "k").boxes()))
             for _ in range(4):
                 box = random_box(rng, shape)
                 key = tuple(axis.slice for axis in box)

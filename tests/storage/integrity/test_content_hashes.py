@@ -15,7 +15,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import DeviceSource, Layout, as_source, dataset, full_hash, sampled_hash
+from cqsa_arrays.storage import DeviceSource, Layout, dataset, describe_argument, full_hash, sampled_hash
 from cqsa_arrays.storage.integrity.content import BLOCK_TOKENS, BLOCKS, sample_blocks
 
 SHAPES = [(1, 1, 5000, 8), (1, 16, 100_000, 64), (3, 5, 3000, 8), (2, 300, 40, 8), (1, 1, 10**9, 64), (7, 9, 17, 4)]
@@ -52,7 +52,7 @@ def test_little_is_sampled_whole(shape) -> None:
 
 
 def hashes(array, layout: str | None = None) -> tuple[str, str]:
-    with closing(as_source(array, "q", layout)) as source:
+    with closing(describe_argument(array, "q").tokens(layout)) as source:
         return sampled_hash(source), full_hash(source)
 
 
@@ -120,7 +120,7 @@ def test_both_can_be_stopped() -> None:
     def stop() -> None:
         raise KeyboardInterrupt
 
-    with closing(as_source(np.zeros((2, 600, 4), "f4"), "q")) as source:
+    with closing(describe_argument(np.zeros((2, 600, 4), "f4"), "q").tokens()) as source:
         for one in (sampled_hash, full_hash):
             with pytest.raises(KeyboardInterrupt):
                 one(source, stop)

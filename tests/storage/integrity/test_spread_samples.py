@@ -12,7 +12,7 @@ from cqsa_arrays import Options, StorageError
 from cqsa_arrays.calls import run as plain_run
 from cqsa_arrays.durable.provenance.inputs import describe_input, differences, read_inputs
 from cqsa_arrays.durable.workers import free_lanes
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.integrity import byte_samples
 from cqsa_arrays.storage.integrity.byte_samples import SAMPLE_BYTES, SAMPLES, spread_offsets
 
@@ -49,9 +49,9 @@ def test_an_edit_in_the_middle_of_all_rows_changes_the_record_of_a_part(channels
 
 def test_an_edit_of_some_of_many_heads_changes_the_record():
     x = np.zeros((500, 1000, 1, 1), "f4")
-    before = record_of(as_source(x, "q"))
+    before = record_of(describe_argument(x, "q").tokens())
     x[:, 700:900] = 1
-    after = record_of(as_source(x, "q"))
+    after = record_of(describe_argument(x, "q").tokens())
     assert after.sample == before.sample
     assert differences(before, after) == ["sample"]
 

@@ -10,7 +10,7 @@ import xarray as xr
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run
-from cqsa_arrays.storage import HostSource, as_source
+from cqsa_arrays.storage import HostSource, describe_argument
 from cqsa_arrays.storage.arguments import dimensions
 from cqsa_arrays.storage.libraries import labelled
 
@@ -128,7 +128,7 @@ def test_large_arrays_are_never_copied_whole():
     arrays = [data_array(values), data_frame(values), pd.Series(values.ravel()), columns_apart]
     arrays += [data_frame(values.astype(">f4")), pd.Series(values.ravel().astype(">f4"))]  # as in FITS tables
     tracemalloc.start()
-    sources = [as_source(array, "q") for array in arrays]
+    sources = [describe_argument(array, "q").tokens() for array in arrays]
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert [type(source) is HostSource for source in sources] == [True, True, True, False, False, False]
@@ -152,7 +152,7 @@ def test_a_memory_map_and_a_lazy_file_are_still_read_in_blocks(tmp_path):
     data_array(values).to_netcdf(tmp_path / "x.nc")
     with xr.open_dataarray(tmp_path / "x.nc") as lazy:
         for array in (data_array(mapped), pd.DataFrame(mapped, copy=False), lazy):
-            assert type(as_source(array, "q")) is not HostSource
+            assert type(describe_argument(array, "q").tokens()) is not HostSource
         assert not lazy.variable._in_memory
 
 

@@ -17,7 +17,7 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, describe
+from cqsa_arrays.storage import describe, describe_argument
 
 SHAPE, CHUNKS = (3, 200, 16), (1, 64, 16)
 DIMS = ("head", "time", "feature")
@@ -68,7 +68,7 @@ def test_results_are_those_of_numpy_arrays(library, layout) -> None:
 
 @pytest.mark.parametrize("library", [name for name in LIBRARIES if name != "xarray"])
 def test_chunks_are_read_once_and_no_more_than_needed(library) -> None:
-    source = as_source(LIBRARIES[library](normal(SHAPE)), "q")
+    source = describe_argument(LIBRARIES[library](normal(SHAPE)), "q").tokens()
     assert source.cell == (1, *CHUNKS)
     out = np.empty((1, 1, 100, 16), "f4")
     source.read(Range(0, 1), Range(1, 2), Range(50, 150), out)
@@ -95,7 +95,7 @@ def test_scaled_values_and_missing_ones_are_decoded() -> None:
     array[0, 5, 3] = np.nan
     xarray.Dataset({"x": (DIMS, array)}).to_netcdf("x.nc", encoding=encoding)
     for given in (netCDF4.Dataset("x.nc").variables["x"], xarray.open_dataset("x.nc")["x"]):
-        source = as_source(given, "q")
+        source = describe_argument(given, "q").tokens()
         out = np.empty((1, *SHAPE))
         source.read(*(Range(0, length) for length in (1, 3, 200)), out)
         np.testing.assert_allclose(out[0], array, atol=1e-6)
@@ -194,7 +194,7 @@ def test_an_output_that_shares_memory_with_an_input_is_refused() -> None:
 
 def test_unequal_chunks_are_read_in_whole_ones() -> None:
     lazy = dask.array.zeros((2, 900, 8), chunks=(1, (100, 400, 400), 8), dtype="f4")
-    assert as_source(lazy, "q").cell == (1, 1, 400, 8)
+    assert describe_argument(lazy, "q").tokens().cell == (1, 1, 400, 8)
 
 
 def test_unknown_lengths_are_an_error() -> None:

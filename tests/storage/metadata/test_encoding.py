@@ -16,7 +16,7 @@ from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 
 pytestmark = pytest.mark.filterwarnings("ignore::xarray.SerializationWarning")
 RNG = np.random.default_rng(0)
@@ -58,7 +58,7 @@ def by_xarray(path):
 
 
 def by_source(array, dtype):
-    source = as_source(array, "v")
+    source = describe_argument(array, "v").tokens()
     block = np.empty(source.shape, dtype)
     source.read(*(Range(0, length) for length in source.shape[:3]), block)
     source.close()

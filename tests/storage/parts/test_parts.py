@@ -22,7 +22,7 @@ from support.systems import needs_linux, needs_posix
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, Options, StorageError
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import LAYOUTS, Layout, as_source
+from cqsa_arrays.storage import LAYOUTS, Layout, describe_argument
 from cqsa_arrays.storage.base.rawfile import RawFile
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
 from cqsa_arrays.storage.reading import contiguous
@@ -71,7 +71,7 @@ def test_random_parts_give_the_blocks_and_slices_of_numpy():
         array = pickle.loads(pickle.dumps(array.T if is_transposed else array))
         whole = np.concatenate(pieces, layout.name.index("n"))
         reached.update([*forms, (layout.name, is_transposed)])
-        with closing(as_source(array, "q", layout.name)) as source:
+        with closing(describe_argument(array, "q").tokens(layout.name)) as source:
             assert source.dtype == np.result_type(*(piece for piece in pieces if piece.size))
             block = [random_range(rng, length) for length in source.shape[:3]]
             out = np.empty((*map(len, block), 4))

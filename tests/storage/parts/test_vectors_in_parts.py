@@ -23,7 +23,7 @@ from cqsa_arrays import ArgumentError, StorageError
 from cqsa_arrays.cli import main
 from cqsa_arrays.distributed import attend
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.libraries.key_vectors import PIECE_KEYS, along_keys
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*Zarr (V3|format 3) specification")
@@ -246,7 +246,7 @@ def test_paging_takes_no_more_memory_than_it_states(form):
     vector = np.random.default_rng(0).standard_normal(16 * PIECE_KEYS + 5).astype("f4")
     pattern = save_parts(vector, (7 * PIECE_KEYS + 3, 2, 9 * PIECE_KEYS), form)
     block = np.empty((1, 1, 5000, 1), "f4")
-    with closing(as_source(cqsa.open(pattern), "bias")) as source:
+    with closing(describe_argument(cqsa.open(pattern), "bias").tokens()) as source:
         paged = along_keys(source, group_heads=0)
         stated_bytes = paged.staging_bytes(block.dtype) + paged.held_bytes
         tracemalloc.start()

@@ -16,7 +16,7 @@ from support.cases.storage_files import normal
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
 from cqsa_arrays.engine import executor
-from cqsa_arrays.storage import RawFile, as_source
+from cqsa_arrays.storage import RawFile, describe_argument
 from cqsa_arrays.storage.grids.source import copied_arrays, copy_lazy_arrays
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
 from cqsa_arrays.storage.sources import disk_allowance
@@ -244,7 +244,7 @@ def test_the_copy_of_a_grid_leaves_room_for_the_output(free_mib, is_copied, lazy
 @pytest.mark.parametrize("spare_bytes", [0, -1])
 def test_a_copy_that_was_filled_earlier_stays_only_if_it_fits(spare_bytes, lazy_cells, files, monkeypatch):
     limit_disk(monkeypatch, files, 64 * MIB)
-    with closing(as_source(lazy_cells, "k")) as source:
+    with closing(describe_argument(lazy_cells, "k").tokens()) as source:
         copy_lazy_arrays([source])
         leave_disk_space([source], ".", 60 * MIB - MARGIN_BYTES - spare_bytes)
         assert files.size_bytes == (0 if spare_bytes else GRID.nbytes)

@@ -20,7 +20,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import StorageError
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import as_source, sampled_hash
+from cqsa_arrays.storage import describe_argument, sampled_hash
 from cqsa_arrays.storage.arguments import changes
 from cqsa_arrays.verification import arrays
 
@@ -105,7 +105,7 @@ def read_in_blocks(source, block_tokens):
 @pytest.mark.parametrize("write", WRITERS)
 def test_default_chunks_are_decoded_once_for_small_blocks(write, x, decodes):
     stored = write(x)
-    with closing(as_source(stored, "k")) as source:
+    with closing(describe_argument(stored, "k").tokens()) as source:
         decodes.clear()
         assert np.array_equal(read_in_blocks(source, 256).reshape(x.shape), x)
         assert source.bytes_read == x.nbytes
@@ -155,19 +155,19 @@ def test_a_disk_without_room_only_makes_it_slower(decodes, monkeypatch):
 def test_slices_that_are_wider_than_declared_keep_their_digits():
     x = normal((4000, 4), "f8")
     lazy = dask.array.from_array(x).map_blocks(np.copy, dtype="f4")
-    with closing(as_source(lazy, "k")) as source:
+    with closing(describe_argument(lazy, "k").tokens()) as source:
         assert np.array_equal(read(source, "f8", (Range(0, 1), Range(0, 1), Range(5, 50)))[0, 0], x[5:50])
 
 
 def test_a_dask_array_in_memory_is_not_copied_to_a_file():
-    with closing(as_source(dask.array.from_array(ROWS), "k")) as source:
+    with closing(describe_argument(dask.array.from_array(ROWS), "k").tokens()) as source:
         assert source.chunk_cache is None
 
 
 def test_samples_see_a_change_to_cached_chunks():
     with h5py.File("x.h5", "w") as file:
         stored = file.create_dataset("x", data=ROWS, chunks=(24_000, 4), compression="gzip")
-        with closing(as_source(stored, "k")) as source:
+        with closing(describe_argument(stored, "k").tokens()) as source:
             before = sampled_hash(source)
             read_in_blocks(source, 2000)
             assert source.chunk_cache.holds((Range(0, 1), Range(0, 1), Range(0, 24_000)))

@@ -19,7 +19,7 @@ from support.cases.storage_files import normal, read
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import large_reads
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import Layout, as_source, full_hash, sampled_hash
+from cqsa_arrays.storage import Layout, describe_argument, full_hash, sampled_hash
 from cqsa_arrays.storage.base.chunk_grid import JOINED_BYTES, ChunkGrid
 from cqsa_arrays.storage.h5.chunked import Hdf5Input
 from cqsa_arrays.storage.libraries.sliced import SlicedInput
@@ -155,7 +155,7 @@ def attend(x, memory, **keywords):
 
 
 def opened(array):
-    return closing(as_source(cqsa.open(array) if isinstance(array, str) else array, "q"))
+    return closing(describe_argument(cqsa.open(array) if isinstance(array, str) else array, "q").tokens())
 
 
 def smallest_bytes(x, **keywords):
@@ -197,7 +197,7 @@ def test_large_reads_stay_within_the_memory_that_plans_count(kind, stack):
 
 @pytest.mark.parametrize("kind", ["netCDF4", "xarray selection", "PyTables", "h5py for writing", "lzf"])
 def test_hashes_are_those_of_the_elements_and_take_few_reads(kind, stack, calls):
-    in_memory = as_source(SHORT, "q")
+    in_memory = describe_argument(SHORT, "q").tokens()
     with opened(SOURCES[kind](SHORT, stack)) as source:
         source.use_large_reads(has_room=True)
         assert full_hash(source) == full_hash(in_memory)
@@ -212,7 +212,7 @@ def test_an_array_that_is_q_k_and_v_is_sampled_once_for_an_output(stack, calls):
 
 def test_samples_of_chunks_without_filters_read_nothing_between_them():
     with opened(hdf5(SHORT, chunks=(100, 2, 4, 8)) + ":/x") as source:
-        assert sampled_hash(source) == sampled_hash(as_source(SHORT, "q"))
+        assert sampled_hash(source) == sampled_hash(describe_argument(SHORT, "q").tokens())
         assert source.bytes_read <= 64 * SHORT[0, 0].nbytes
 
 
@@ -417,6 +417,6 @@ def test_compare_converts_compressed_columns_once(monkeypatch):
 def test_compressed_columns_that_are_the_tokens_are_not_converted():
     dense = np.round(normal((30, 20)))
     x = scipy.sparse.csc_matrix(dense)
-    with closing(as_source(x, "bias", Layout("dn"))) as source:
+    with closing(describe_argument(x, "bias").tokens(Layout("dn"))) as source:
         assert np.array_equal(read(source)[0, 0], dense.T)
         assert source._array is x

@@ -13,13 +13,13 @@ from typing import Any
 
 import numpy as np
 
-from ..storage import DiskArray
-from ..storage.arguments.places import is_zarr_array, place_of_array
-from ..storage.metadata.conventions import library_of
-from ..storage.opening.adapters import is_dataset
-from ..storage.sources.stored_array import StoredArray
-from ..system.errors import ArgumentError
-from ..system.gpu_scope import is_cupy
+from ...system.errors import ArgumentError
+from ...system.gpu_scope import is_cupy
+from ..kinds.hdf5 import is_dataset
+from ..metadata.conventions import library_of
+from ..opening.disk_array import DiskArray
+from ..sources.stored_array import StoredArray
+from .places import is_zarr_array, place_of_array
 
 
 def refuse_same_array(pairs: Iterable[tuple[Any, Any]]) -> None:

@@ -11,21 +11,22 @@ from ...system.errors import ArgumentError
 from ...system.library_internals import dask_prototype
 from ..coordinates.columns import codes_of, refuse_masked_values
 from ..coordinates.file_variables import FileVariable, file_variable, opened_variable
+from ..kinds.describe import describe_argument
+from ..kinds.stored import Name
 from ..metadata.conventions import library_of
 from ..metadata.quantities import dates_of
 from ..metadata.views import viewed_dataset
+from ..opening.disk_array import DiskArray
+from ..opening.named import Opener
+from ..opening.references import parse_reference
 from ..parts.categories import joined_codes
 from ..sources.stored_array import HDF5_KINDS
 from ..zarr import store as zarr_store
-from .disk_array import DiskArray
-from .named import Opener
-from .parameters import indirect_array, units_of
-from .references import parse_reference
 
 
 def meaning_of(values: Any, argument: str) -> Meaning:
-    """Return what ``values``, given as for ``read_whole``, stand for. Raises ArgumentError or StorageError."""
-    for unit in units_of(values, argument):
+    """Return what the ``values`` of a small array of any kind stand for. Raises ArgumentError or StorageError."""
+    for unit in describe_argument(values, argument).units:
         return dates_of(unit)
     return _codes_of(values, argument)
 
@@ -62,7 +63,7 @@ def _array_named(name: str, values: Any, argument: str) -> DiskArray | FileVaria
         reference = os.fspath(values)
         if not reference.rstrip("/").endswith((f"/{name}", f"{os.sep}{name}", f":{name}")):
             return None
-        indirect = indirect_array(reference, argument)
+        indirect = Name(reference, argument).indirect_array()
         if indirect is not None:
             return indirect
         with suppress(ArgumentError):  # its reader explains better what is wrong with it

@@ -9,7 +9,7 @@ import pytest
 from support.cases.storage_files import BFLOAT16, normal, qkv, read
 from support.systems import needs_wide_long_double
 
-from cqsa_arrays.storage import as_source, open_file
+from cqsa_arrays.storage import describe_argument, open_file
 from cqsa_arrays.system.errors import ArgumentError
 
 
@@ -46,14 +46,14 @@ class _Cuda(_Exchanged):
 @pytest.mark.parametrize("kind", [_DLPack, _Interface])
 def test_arrays_of_other_libraries_are_used_in_place(kind):
     array = normal((2, 50, 8))
-    source = as_source(kind(array), "q")
+    source = describe_argument(kind(array), "q").tokens()
     assert source.in_place
     assert np.shares_memory(source.view(*(slice_of(n) for n in (1, 2, 50))), array)
 
 
-def test_as_source_refuses_an_array_that_can_only_be_copied_whole():
+def test_tokens_refuse_an_array_that_can_only_be_copied_whole():
     with pytest.raises(ArgumentError, match=r"np\.asarray\(q"):
-        as_source(_Array(normal((2, 50, 8))), "q")
+        describe_argument(_Array(normal((2, 50, 8))), "q").tokens()
 
 
 def slice_of(length):
@@ -64,7 +64,7 @@ def slice_of(length):
 
 def test_disk_arrays_take_a_layout(tmp_path):
     q = open_file(qkv(tmp_path / "x.h5", normal((50, 3, 8)))).q
-    source = as_source(q, "q", "nhd")
+    source = describe_argument(q, "q").tokens("nhd")
     assert source.shape == (1, 3, 50, 8)
     assert np.array_equal(read(source)[0], normal((50, 3, 8)).swapaxes(0, 1))
     source.close()
@@ -96,9 +96,9 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("array", "said"), REFUSED)
-def test_as_source_refuses_unusable_arrays_with_a_remedy(array, said):
+def test_tokens_refuse_unusable_arrays_with_a_remedy(array, said):
     with pytest.raises(ArgumentError, match=f"^k: found .*{said}|^k: .*{said}") as caught:
-        as_source(array, "k")
+        describe_argument(array, "k").tokens()
     assert caught.value.argument == "k"
 
 
@@ -108,7 +108,7 @@ def _loaded_by(statement: str) -> set[str]:
 
 
 def test_importing_and_using_memory_loads_no_file_or_gpu_library():
-    use = "import numpy as np; from cqsa_arrays.storage import as_source; as_source(np.zeros((2, 2)), 'q')"
+    use = "import numpy as np; from cqsa_arrays.storage import describe_argument as d; d(np.ones((2, 2))).tokens()"
     assert not _loaded_by(use) & {"h5py", "numba", "cupy", "torch"}
 
 

@@ -1,0 +1,306 @@
+"""The record of an array argument. Its subclasses say how each kind of array differs from one like NumPy's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from numbers import Real
+from typing import Any, ClassVar
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from ..base.dtypes import element_dtype
+from ..base.layout import Layout, parse_layout
+from ..boxes.copied import copied_if_costly
+from ..boxes.sliced import SlicedBoxes
+from ..coordinates.file_variables import file_variable
+from ..coordinates.stored_labels import StoredLabels, labels_of_variable
+from ..libraries.chunk_shapes import decoded_chunks_of
+from ..libraries.gpu_import import is_on_gpu
+from ..libraries.host import base_memmap
+from ..libraries.sliced import (
+    NETCDF_LOCK,
+    LazyArray,
+    SlicedSource,
+    element_type,
+    is_sliced,
+    is_sparse,
+    read_slice,
+    read_values,
+    sliceable,
+)
+from ..libraries.wrappers import mask_of, nested_arrays, unit_of
+from ..metadata.conventions import library_of, owner_of_attributes
+from ..metadata.encoding import STORING_LIBRARIES, UnappliedType, encoding_of, unapplied_type
+from ..metadata.tensors import refuse_unreadable
+from ..opening.backing_checks import check_backing_datasets
+from ..opening.disk_array import DiskArray
+from ..sources.box_source import BoxSource, decoded_boxes
+from ..sources.converted import decoded
+from ..sources.source import TokenSource
+from .memory import as_array, is_plain, memory_boxes, memory_source, name_of_map, refuse_file_names, refuse_mask
+
+Positions = Mapping[str, np.ndarray]
+# Slices of these libraries are only read. Those of others, such as Dask, may take any time to compute.
+_STORING_LIBRARIES = frozenset(
+    ("h5netcdf", "h5py", "netCDF4", "numpy", "pandas", "scipy", "tables", "tensorstore", "zarr")
+)
+
+
+@dataclass(frozen=True, eq=False)
+class Argument:
+    """What the user has ``given`` for the argument ``role``, which errors name. Nothing is read until it is asked for.
+
+    This class serves arrays that share their memory or take NumPy's slices, and refuses what is no array.
+    """
+
+    given: Any
+    role: str = "array"
+
+    # Whether an attribute of the stored array may state its layout.
+    may_state_layout: ClassVar[bool] = False
+    # Whether ``given[...]`` selects by position, as in NumPy.
+    takes_numpy_indices: ClassVar[bool] = True
+
+    @staticmethod
+    def accepts(given: Any) -> bool:
+        """Whether ``given`` is of this kind. Only its type may count: the array of a closed file answers nothing."""
+        return True
+
+    def check_open(self) -> None:
+        """Raise ArgumentError if its shape and type are unavailable, as in a file that is closed."""
+        if type(self.given) is not np.ndarray:
+            refuse_unreadable(self.given, self.role)
+
+    def check_comparable(self) -> None:
+        """Raise ArgumentError if its values are not simply its stored elements; StorageError if it cannot be read."""
+        refuse_mask(self.given, self.role)
+
+    # ---- its axes
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The lengths of its axes, with any records that a netCDF variable lacks."""
+        return tuple(map(int, self.given.shape))
+
+    @property
+    def dimensions(self) -> tuple[Any, ...] | None:
+        """The names of its dimensions; None unless it has one for each."""
+        if not hasattr(self.given, "shape"):
+            return None
+        names = getattr(self.given, "dims", None) or getattr(self.given, "dimensions", None)
+        return names if isinstance(names, tuple) and len(names) == len(self.given.shape) else None
+
+    @property
+    def own_dimensions(self) -> tuple[Any, ...] | None:
+        """Like ``dimensions``, but a coordinate in HDF5, such as "data.nc:/time", names its own dimension."""
+        return self.dimensions
+
+    @property
+    def has_indexes(self) -> bool:
+        """Whether it carries labels by which it can be reordered."""
+        return False
+
+    @property
+    def indexes(self) -> list[Any]:
+        """These labels for each axis; an empty list without them."""
+        return []
+
+    @property
+    def stored_labels(self) -> list[StoredLabels | None]:
+        """The labels that its files have for each axis; an empty list if it is in no such file."""
+        variable = file_variable(self.given)
+        return [] if variable is None else labels_of_variable(variable, tuple(self.given.shape))
+
+    @property
+    def coordinates(self) -> Mapping[Any, Any] | None:
+        """The coordinates that a result in memory takes over; None if its results are plain arrays."""
+        return None
+
+    @property
+    def optional_layout(self) -> Layout | None:
+        """The layout that it states, if that is ignored where it does not fit."""
+        return None
+
+    @property
+    def has_binding_layout(self) -> bool:
+        """Whether it states a layout that must hold."""
+        return False
+
+    # ---- the meaning of its elements
+
+    @property
+    def units(self) -> list[Any]:
+        """Its unit, if it has one. A list may have several."""
+        if type(self.given) is np.ndarray or isinstance(self.given, Real):
+            return []
+        if isinstance(self.given, (list, tuple)):
+            return distinct_units(map(unit_of, nested_arrays(self.given)))
+        with NETCDF_LOCK:
+            return distinct_units([unit_of(self.given)])
+
+    def unapplied_types(self, dtype: np.dtype) -> set[UnappliedType | None]:
+        """Return the ``unapplied_type`` of its elements of ``dtype``, or those of its parts."""
+        encoding = None
+        if dtype.kind == "u" and library_of(self.given) in STORING_LIBRARIES:  # their encoding may apply the sign
+            encoding = encoding_of(self.given, dtype, self.role, is_hdf5_input=self._is_read_as_hdf5)
+        return {unapplied_type(owner_of_attributes(self.given), dtype, encoding)}
+
+    @property
+    def _is_read_as_hdf5(self) -> bool:
+        return False
+
+    def doubtful_zero_fills(self) -> list[str]:
+        """Return the attributes that mark its zeros as missing, if it has zeros that arithmetic may have made."""
+        return []
+
+    @property
+    def can_mark_missing_flags(self) -> bool:
+        """Whether some of its booleans may be missing."""
+        return isinstance(self.given, np.ma.MaskedArray)
+
+    # ---- where its elements come from
+
+    @property
+    def is_computed(self) -> bool:
+        """Whether a slice of it may be computed, rather than read from a file or from memory."""
+        return library_of(self.given) not in _STORING_LIBRARIES
+
+    @property
+    def reads_only_its_files(self) -> bool:
+        """Whether its library reads its values from files, so that their times tell of any edit."""
+        return False
+
+    def shared_name(self) -> str | None:
+        """Return the name under which another process finds an open array, such as "x.h5:/q"; None if it is in no file.
+
+        Raises ArgumentError for an array that is in a file, but that no name would open in the same way.
+        """
+        is_plain_numpy = isinstance(self.given, np.ndarray) and not np.ma.isMaskedArray(self.given)
+        owner = base_memmap(self.given) if is_plain_numpy else None
+        if owner is None or owner.filename is None:
+            return None
+        name = name_of_map(self.given, owner)
+        if name is None:
+            found = "a memory map that is reordered, copy-on-write, or of a file that has changed"
+            remedy = "Pass a contiguous slice of a shared map, or save this one with np.save."
+            raise not_in_a_file(self.role, found, remedy)
+        return name
+
+    def as_parts(self, layout: str | Layout | None = None, *, follow_links: bool = False) -> DiskArray | None:
+        """Return an open array as the array of its sources; None unless it consists of other arrays in files."""
+        return None
+
+    # ---- reading
+
+    def tokens(self, layout: str | Layout | None = None, positions: Positions | None = None) -> TokenSource:
+        """Open its tokens. ``layout`` defaults to its own, or to the usual one for its rank. Only lists are copied.
+
+        ``positions`` has the indices to read along each axis that its ``indexes`` reorder. Raises ArgumentError for
+        scalars, GPU arrays if CuPy is not installed, elements that are not real numbers, and layouts that do not fit.
+
+        >>> Argument(np.zeros((2, 100, 64), "float32"), "q").tokens().shape
+        (1, 2, 100, 64)
+        """
+        array, role = self.given, self.role
+        if not self._is_sliced():
+            return memory_source(as_array(array, role), role, layout)
+        rank = len(array.shape if is_sparse(array) else sliceable(array, role).shape)
+        layout = self._layout_of_slices(rank, layout)
+        check_backing_datasets(array, role)
+        dtype = element_dtype(element_type(array, role), role)
+        source = SlicedSource(array, dtype, parse_layout(layout, rank, role), role, positions=positions)
+        return decoded(source, encoding_of(array, dtype, role), role)
+
+    def _is_sliced(self) -> bool:
+        """Whether it must be read by slicing. Raises as ``check_open``."""
+        if is_plain(self.given):
+            return False
+        self.check_open()
+        return is_sliced(self.given)
+
+    def _layout_of_slices(self, rank: int, layout: str | Layout | None) -> str | Layout | None:
+        return self.optional_layout if layout is None else layout
+
+    def boxes(self, *, expects_gaps: bool = False) -> BoxSource:
+        """Open it as a grid with any number of axes. Raises as ``tokens``.
+
+        Whether a lazy array masks any of its integers shows only when they are read. So they are read as floats only if
+        the caller ``expects_gaps``. Otherwise they keep their type, which stored jobs have hashed.
+
+        >>> Argument(np.zeros((2, 3, 4, 5, 6))).boxes().shape
+        (2, 3, 4, 5, 6)
+        """
+        array, role = self.given, self.role
+        if not self._is_sliced():
+            elements = as_array(array, role)
+            in_memory = memory_boxes(elements, role)
+            if is_plain(array):
+                in_memory.is_plain_c_array = elements.flags.c_contiguous
+            return in_memory
+        check_backing_datasets(array, role)
+        dtype = element_dtype(element_type(array, role), role)
+        source = SlicedBoxes(array, dtype, role)
+        encoding = encoding_of(array, dtype, role)
+        if dtype.kind in "iu" and encoding is None:
+            source.has_fill_values = expects_gaps or (isinstance(array, np.ma.MaskedArray) and np.ma.is_masked(array))
+        return decoded_boxes(copied_if_costly(source), encoding, role)
+
+    def values(self) -> np.ndarray:
+        """Return all values of a small array. Raises ArgumentError or StorageError."""
+        array, role = self.given, self.role
+        self.check_open()
+        refuse_file_names(array, role)
+        if getattr(array, "shape", None) == () and mask_of(array) is not None and array.mask:
+            raise ArgumentError(role, "a masked number", "a number that is not masked")
+        if is_sliced(array):
+            return read_slice(array, (slice(None),) * len(array.shape or ()), role)
+        # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.
+        if is_on_gpu(array) or (hasattr(array, "__array__") and not hasattr(array, "__dlpack__")):
+            return read_values(array, role)
+        return as_array(array, role)
+
+    def stored_integers(self, files: ExitStack) -> LazyArray | None:
+        """Open its integers, if a block of them costs only its own chunks; else return None. ``files`` closes them."""
+        return None
+
+
+class InLibraryFile(Argument):
+    """An array that its library reads from a file, in a way that no name of the file stands for."""
+
+    def shared_name(self) -> str | None:
+        found = f"an array of {library_of(self.given)} that workers cannot open in the same way"
+        remedy = f'Pass the name of its file, such as "file.nc:/{self.role}", or the array as xarray opens it.'
+        raise not_in_a_file(self.role, found, remedy)
+
+    def stored_integers(self, files: ExitStack) -> LazyArray | None:
+        self.check_open()
+        if not has_integers(self.given):
+            return None
+        read = partial(read_slice, self.given, argument=self.role)
+        return LazyArray(tuple(map(int, self.given.shape)), self.given.dtype, read, decoded_chunks_of(self.given))
+
+    def _closed_file_error(self, found: str = "an array") -> ArgumentError:
+        remedy = 'Use it while its file is open, or pass "file.h5:/name".'
+        found = f"{found} of a closed file"
+        return ArgumentError(self.role, found, "an open one", remedy, sentence="its file is closed")
+
+
+def distinct_units(units: Iterable[Any]) -> list[Any]:
+    """Return each of these units once, without None."""
+    return list({str(unit): unit for unit in units if unit is not None}.values())
+
+
+def has_integers(array: Any) -> bool:
+    """Whether ``array`` has axes, and stores a single integer in each element."""
+    dtype = getattr(array, "dtype", None)
+    return isinstance(dtype, np.dtype) and dtype.kind in "iu" and bool(array.shape)
+
+
+def not_in_a_file(argument: str, found: str, remedy: str = "Write it to a file that all workers see.") -> ArgumentError:
+    """Return the error for an input that only the caller's process can read."""
+    sentence = f"workers can only read arrays in files, but this is {found}"
+    return ArgumentError(argument, found, "an array in a file", remedy, sentence=sentence)

@@ -1,0 +1,126 @@
+"""Only ``storage`` knows the kinds of arrays, and a new kind is one class and one entry of a list."""
+
+import ast
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from support.cases.roles_and_kinds import LABELS, ROLES, in_file
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.storage import LazyArray
+from cqsa_arrays.storage.kinds import describe
+from cqsa_arrays.storage.kinds.argument import Argument
+
+ROOT = Path(cqsa.__file__).parent
+LIBRARIES = {"dask", "h5netcdf", "h5py", "netCDF4", "pandas", "xarray", "zarr"}
+TYPE_TESTS = {
+    "dask_array_in", "dask_prototype", "dataset_behind", "has_labels", "is_dataset", "is_frame", "is_lazy",
+    "is_lazy_in_xarray", "is_netcdf_variable", "is_read_by_xarray", "is_zarr_array", "library_of", "viewed_dataset",
+}  # fmt: skip
+EXCEPTIONS = {
+    "calls/field_advice.py": "Its advice is code, in the words of each library.",
+    "calls/misread_values.py": "It says what an earlier release did with the arrays of pandas.",
+    "distributed/__init__.py": "A cluster returns arrays of Dask for arrays of Dask.",
+    "distributed/copies.py": "It writes the arrays of Dask and xarray with their own libraries.",
+    "operations/layers/held_values.py": "It hashes whatever a function holds, which is no argument.",
+    "scoring/recipes.py": "Masks lie below storage, and keep their labelled arguments until a call matches them.",
+    "system/library_internals.py": "It alone may use the private attributes of each library.",
+}
+
+
+def asks_for_a_kind(source):
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Name) and node.id in TYPE_TESTS:
+            return True
+        if isinstance(node, (ast.Call, ast.Subscript)):
+            text = ast.unparse(node)
+            if any(text in (f"sys.modules.get('{name}')", f"sys.modules['{name}']") for name in LIBRARIES):
+                return True
+            if text.startswith("isinstance(") and any(f"{name}." in ast.unparse(node.args[-1:]) for name in LIBRARIES):
+                return True
+    return False
+
+
+@pytest.mark.parametrize("source", ["is_frame(x)", "sys.modules.get('xarray')", "isinstance(x, h5py.Dataset)"])
+def test_a_test_of_a_kind_is_recognized(source):
+    assert asks_for_a_kind(source)
+
+
+def test_no_code_outside_storage_tests_the_kind_of_an_array():
+    sources = {path.relative_to(ROOT).as_posix(): path.read_text(encoding="utf-8") for path in ROOT.rglob("*.py")}
+    testing = {name for name, source in sources.items() if not name.startswith("storage/") and asks_for_a_kind(source)}
+    assert testing == EXCEPTIONS.keys()
+
+
+class Ledger:
+    """An array of a made-up library. It has neither slices nor memory to share, and keeps its numbers doubled."""
+
+    def __init__(self, values, row_names=None):
+        self.shape = values.shape
+        self.dtype = values.dtype
+        self.row_names = row_names
+        self._doubled = 2 * values
+
+    def look_up(self, key):
+        return (self._doubled[key] / 2).astype(self.dtype)
+
+
+class LedgerKind(Argument):
+    @staticmethod
+    def accepts(given):
+        return isinstance(given, Ledger)
+
+    @property
+    def _sliced(self):
+        return Argument(LazyArray(self.given.shape, self.given.dtype, self.given.look_up), self.role)
+
+    @property
+    def dimensions(self):
+        return None if self.given.row_names is None else ("time", "feature")
+
+    @property
+    def indexes(self):
+        return [] if self.given.row_names is None else [pd.Index(self.given.row_names), None]
+
+    def tokens(self, layout=None, positions=None):
+        return self._sliced.tokens(layout, positions)
+
+    def boxes(self, *, expects_gaps=False):
+        return self._sliced.boxes(expects_gaps=expects_gaps)
+
+    def values(self):
+        return self._sliced.values()
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def register(monkeypatch):
+    monkeypatch.setattr(describe, "KINDS", (LedgerKind, *describe.KINDS))
+
+
+def first_result(role, array):
+    operation, arguments, keywords = role.call(array, in_file)
+    result = operation(*arguments, **keywords)
+    return result[0] if isinstance(result, tuple) else result
+
+
+@pytest.mark.parametrize("name", ROLES)
+def test_a_new_kind_works_in_every_role(name, monkeypatch):
+    role = ROLES[name]
+    with pytest.raises(cqsa.ArgumentError):
+        first_result(role, Ledger(role.values))
+    register(monkeypatch)
+    np.testing.assert_allclose(first_result(role, Ledger(role.values)), role.expected, atol=1e-12)
+
+
+def test_the_labels_of_a_new_kind_are_compared(monkeypatch):
+    register(monkeypatch)
+    role = ROLES["v"]
+    np.testing.assert_allclose(first_result(role, Ledger(role.values, LABELS["time"])), role.expected, atol=1e-12)
+    with pytest.raises(cqsa.ArgumentError, match="do not match those of k"):
+        first_result(role, Ledger(role.values, LABELS["time"][::-1]))
