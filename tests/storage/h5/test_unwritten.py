@@ -4,12 +4,12 @@ import ctypes
 import sys
 from collections import Counter
 from contextlib import ExitStack, closing
+from operator import methodcaller
 
 import h5py
 import netCDF4
 import numpy as np
 import pytest
-from cqsa_arrays.storage.opening.adapters import as_source
 from h5py import h5d, h5p, h5s, h5t
 from support.cases.storage_files import normal
 
@@ -113,10 +113,11 @@ def test_calls_patches_and_comparisons(stored, expected):
     assert np.array_equal(stored[5::7, 1::2], expected[5::7, 1::2])
 
 
-@pytest.mark.parametrize("open_source", [as_source, open_boxes])
+@pytest.mark.parametrize("open_source", [methodcaller("tokens"), methodcaller("boxes")], ids=["tokens", "boxes"])
 def test_hashes_are_those_of_a_copy_with_zeros(open_source, stored, expected):
     np.save("copy.npy", expected)
-    with closing(open_source(stored, "k")) as source, closing(open_source(cqsa.open("copy.npy"), "k")) as copy:
+    original, saved = describe_argument(stored, "k"), describe_argument(cqsa.open("copy.npy"), "k")
+    with closing(open_source(original)) as source, closing(open_source(saved)) as copy:
         assert sampled_hash(source) == sampled_hash(copy)
         assert full_hash(source) == full_hash(copy)
 
