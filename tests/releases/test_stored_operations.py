@@ -41,8 +41,9 @@ def assert_finished(suffix):
 
 
 def test_every_operation_is_stored(release):
-    released = json.loads((Path(__file__).parent / "stored" / f"{release}.json").read_text())
-    operations = {name.removesuffix(".plan") for name in released if name.endswith(".plan") and name[0].islower()}
+    paths = (Path(__file__).parent / "stored" / f"{release}.names").read_text().split()
+    released = {path.partition(":")[2] for path in paths} & set(cqsa.__all__)
+    operations = {name for name in released if hasattr(getattr(cqsa, name), "request")}
     operations.discard("statistics")  # it stores nothing
     assert {CALLS[name][0] for name, *_ in JOBS.values()} == operations | {"attention"}
 
