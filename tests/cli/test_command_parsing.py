@@ -147,7 +147,8 @@ def completed(script: str, line: str) -> list[str]:
 @pytest.mark.skipif(shutil.which("bash") is None, reason="this system lacks bash")
 def test_bash_completes(command) -> None:
     script = command("completion bash").out
-    assert set(completed(script, "cqsa ")) == {*ALL, "--help", "--version"}
+    assert set(completed(script, "cqsa ")) == set(ALL)
+    assert completed(script, "cqsa --") == ["--help", "--version"]
     assert completed(script, "cqsa ver") == ["verify"]
     assert completed(script, "cqsa plan --mem") == ["--memory"]
     assert {"--overwrite", "--restart", "-o"} <= set(completed(script, "cqsa attend -"))
@@ -155,6 +156,13 @@ def test_bash_completes(command) -> None:
     assert "cuda:h200" in completed(script, "cqsa plan in.h5 --device cuda:h2")
     assert completed(script, "cqsa completion f") == ["fish"]
     assert completed(script, "cqsa info i") == ["in.h5"]
+    assert completed(script, "cqsa compare in.h5 : /q i") == ["in.h5"]  # bash splits a word at its colons
+
+
+def test_zsh_finds_only_the_colon_between_a_value_and_its_completions(command) -> None:
+    """It would run what follows another one as a command."""
+    values = re.findall(r'\]:(.+)"$', command("completion zsh").out, re.MULTILINE)
+    assert {len(re.findall(r"(?<!\\):", value)) for value in values} == {1}
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
