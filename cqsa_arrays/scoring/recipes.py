@@ -11,6 +11,7 @@ from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
 from ..system.library_internals import dask_with_kept_locks
+from ..system.pickles import defaults_for_new_fields
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -20,6 +21,7 @@ Class = TypeVar("Class", bound=type)
 _ATTACHMENTS = ("_label_recipe", "_causal_offsets")
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Recipe:
     """The call of ``function`` that made a mask or score.

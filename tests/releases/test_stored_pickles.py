@@ -13,6 +13,7 @@ from store_release import RELEASES, STORED
 from support.cover_check import check_cover
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.scoring.recipes import Recipe, recipe_of
 
 
 def values_of(release):
@@ -35,6 +36,17 @@ def test_arguments_with_labels_or_offsets_give_the_results_of_their_release(rele
         for value in (loaded, pickle.loads(pickle.dumps(loaded))):
             out = store_labelled_pickles.attend(keyword, value)
             np.testing.assert_allclose(out, expected, atol=1e-13, err_msg=name)
+
+
+def test_a_recipe_of_release_0_4_orders_its_arguments_by_label():
+    """That release pickled a recipe as the list of its three fields."""
+    keyword, score = store_labelled_pickles.arguments()["gaussian"]
+    expected = store_labelled_pickles.attend(keyword, score)
+    recipe = recipe_of(score)
+    loaded = Recipe.__new__(Recipe)
+    loaded.__setstate__([recipe.function, recipe.arguments, recipe.partners])
+    vars(score)["_label_recipe"] = loaded
+    np.testing.assert_array_equal(store_labelled_pickles.attend(keyword, score), expected)
 
 
 @pytest.mark.parametrize("release", RELEASES)
