@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+import xarray as xr
 from support.cases.roles_and_kinds import LABELS, ROLES, in_file
 
 import cqsa_arrays as cqsa
@@ -52,6 +53,15 @@ def test_no_code_outside_storage_tests_the_kind_of_an_array():
     sources = {path.relative_to(ROOT).as_posix(): path.read_text(encoding="utf-8") for path in ROOT.rglob("*.py")}
     testing = {name for name, source in sources.items() if not name.startswith("storage/") and asks_for_a_kind(source)}
     assert testing == EXCEPTIONS.keys()
+
+
+def test_a_subclass_of_data_array_is_matched_by_its_labels():
+    class Subclass(xr.DataArray):
+        __slots__ = ()
+
+    x = xr.DataArray(np.random.default_rng(0).standard_normal((6, 2)), {"token": range(6), "feature": range(2)})
+    out = cqsa.attention(x, x, Subclass(x[::-1]), device="cpu")
+    np.testing.assert_array_equal(out, cqsa.attention(x, x, x, device="cpu"))
 
 
 class Ledger:
