@@ -205,7 +205,7 @@ def test_locks_of_ours_are_new_in_the_child_or_there_are_none(tmp_path) -> None:
 
 READING = """
 import h5py
-from cqsa_arrays.storage.rawfile import RawFile
+from cqsa_arrays.storage.base.rawfile import RawFile
 with h5py.File("in.h5", "w") as file:
     for name in "qkv":
         file[name] = x[None]

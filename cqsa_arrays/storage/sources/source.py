@@ -31,7 +31,7 @@ NO_MAP = MapSupport(window_bytes=0)
 
 
 class Source(ABC):
-    """An open array: a ``TokenSource``, or a ``boxes.source.BoxSource``. Some sources wrap another."""
+    """An open array: a ``TokenSource``, or a ``box_source.BoxSource``. Some sources wrap another."""
 
     dtype: np.dtype  # as the user sees it: floats, integers or booleans. The engine gets no integers
     description: str  # the name of the input and how it is read, for plans: "qkv.h5:/q, contiguous"
@@ -195,7 +195,7 @@ class SourceMaker(ABC):
 class MemorySource(TokenSource):
     """A source over a NumPy or CuPy ``array`` of logical shape. Attributes that only plans and records use are lazy.
 
-    ``libraries.host.HostSource`` and ``libraries.device.DeviceSource`` implement ``read``.
+    ``libraries.host.HostSource`` and ``device.DeviceSource`` implement ``read``.
     """
 
     array: Any
