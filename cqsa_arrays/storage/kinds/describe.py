@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -60,6 +61,8 @@ KINDS: tuple[type[Argument], ...] = (
     XarrayArray,
     LabelledArray,
 )
+# A call describes each of its arguments several times, and asking all kinds would slow a small one.
+_KIND_BY_TYPE: WeakKeyDictionary[type, type[Argument]] = WeakKeyDictionary()
 
 
 def describe_argument(given: Any, role: str = "array") -> Argument:
@@ -68,8 +71,12 @@ def describe_argument(given: Any, role: str = "array") -> Argument:
     >>> describe_argument([0, 0, 1], "query_ids").values()
     array([0, 0, 1])
     """
-    if type(given) is not np.ndarray:
-        for kind in KINDS:
-            if kind.accepts(given):
-                return kind(given, role)
-    return Argument(given, role)
+    given_type = type(given)
+    if given_type is np.ndarray:
+        return Argument(given, role)
+    kind = _KIND_BY_TYPE.get(given_type)
+    if kind is None:
+        kind = next((kind for kind in KINDS if kind.accepts(given)), Argument)
+        if given.__class__ is given_type:  # the proxies of one type may stand for any kinds
+            _KIND_BY_TYPE[given_type] = kind
+    return kind(given, role)

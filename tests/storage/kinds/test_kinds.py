@@ -111,6 +111,7 @@ def folder(tmp_path, monkeypatch):
 
 def register(monkeypatch):
     monkeypatch.setattr(describe, "KINDS", (LedgerKind, *describe.KINDS))
+    monkeypatch.setattr(describe, "_KIND_BY_TYPE", {})
 
 
 def first_result(role, array):
