@@ -121,11 +121,13 @@ def _bar_class() -> Any:
     class Bar(tqdm.tqdm):
         """``tqdm`` with a separate lock. Its clock stands still while code is compiled."""
 
+        monitor_interval = 0  # a short call needs no thread; each update looks at the clock instead
+
         def __init__(self, **settings: Any) -> None:
             # tqdm asks for the width of another stream than its default only with ``dynamic_ncols``.
             fits_terminal = "TQDM_NCOLS" not in os.environ
             stream = _ProgressStream(sys.stderr)
-            super().__init__(file=stream, dynamic_ncols=fits_terminal, disable=_disable_bar(), **settings)
+            super().__init__(file=stream, dynamic_ncols=fits_terminal, disable=_disable_bar(), miniters=0, **settings)
             self._compile_time_s = compile_time_s()
 
         def display(self, msg: str | None = None, pos: int | None = None) -> bool:

@@ -4,6 +4,7 @@ import io
 import pickle
 import re
 import sys
+import threading
 import time
 from types import SimpleNamespace
 
@@ -173,3 +174,13 @@ def test_pickled_options_keep_their_progress():
         assert pickle.loads(pickle.dumps(cqsa.Options(progress=value))).progress is value
     assert len({cqsa.Options(), cqsa.Options(progress=False)}) == 1  # some pickles have False as the default
     assert cqsa.Options() != cqsa.Options(progress=True)
+
+
+def test_a_bar_that_waits_starts_no_thread(monkeypatch):
+    monkeypatch.setattr(sys, "stderr", Terminal())
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: pytest.fail(thread.name))
+    progress._bar_class.cache_clear()
+    bar = progress.progress_of_call(None, time.monotonic(), 100, 100)
+    bar.advance(1)
+    bar.close()
+    assert sys.stderr.getvalue() == ""
