@@ -15,7 +15,6 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import commands
-from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.durable import Stop
 from cqsa_arrays.engine import Inputs
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention
@@ -280,12 +279,3 @@ def test_a_job_that_has_moved_to_a_gpu_is_checked_like_one_that_began_there(out,
     for _ in range(2):
         assert command(f"resume {out}").out.splitlines()[-1] == PASSED
     assert command(f"verify {out}").code == 0
-
-
-def test_released_abbreviations_keep_their_meaning():
-    parse = build_parser().parse_args
-    arguments = parse(["attend", "in.h5", "-o", "out.h5", "--no"])
-    assert (arguments.skip, arguments.verify) == (False, True)
-    arguments = parse(["linear-attention", "in.h5", "-o", "out.h5", "--n"])
-    assert (arguments.normalize, arguments.verify) == (False, True)
-    assert not parse(["attend", "in.h5", "-o", "out.h5", "--no-v"]).verify

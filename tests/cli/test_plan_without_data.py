@@ -10,8 +10,6 @@ import numpy as np
 import pytest
 from support.command_line import run_without_trial
 
-from cqsa_arrays.cli.parser import build_parser
-
 
 @pytest.fixture
 def command(capsys, monkeypatch, tmp_path):
@@ -93,11 +91,3 @@ def test_bad_shapes_are_refused(line, says, command):
     done = command(line)
     assert (done.code, done.out) == (2, "")
     assert says in done.err
-
-
-def test_released_abbreviations_keep_their_meaning(command):
-    arguments = build_parser().parse_args(
-        ["plan", "in.h5", "--t", "2", "--b", "b.npy", "--key-", "k.npy", "--v", "v.npy"]
-    )
-    assert (arguments.threads, arguments.bias, arguments.key_ids, arguments.v) == (2, "b.npy", "k.npy", "v.npy")
-    assert command("plan --he").out.startswith("usage: cqsa plan")

@@ -146,4 +146,6 @@ def _intercept(names: Collection[str], fault_of: Callable[[SystemCall], Callable
 def _call_site() -> str:
     """The innermost lines of the package on this thread's stack."""
     frames = [f"{frame.f_code.co_filename}:{line}" for frame, line in traceback.walk_stack(sys._getframe())]
-    return "<".join([frame.removeprefix(PACKAGE) for frame in frames if frame.startswith(PACKAGE)][:SITE_FRAMES])
+    own = [frame.removeprefix(PACKAGE) for frame in frames if frame.startswith(PACKAGE)]
+    telling = [frame for frame in own if "atomic_files" not in frame]  # all writers of files share those
+    return "<".join(telling[:SITE_FRAMES])
