@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .calls.options import DEFAULTS, Options, with_option_advice
-from .calls.request import Request
+from .calls.request import Request, describe_arguments
 from .calls.statistics_origin import statistics_of
 from .operations.attention.reduction import LogSumExp, SoftmaxAttention, Statistics
 from .operations.entry import Array, Call, operation
@@ -150,8 +150,9 @@ def attention(
     (2, 100, 16)
     """
     request = Request(
-        q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options, reduction=_ATTENTION,
+        reduction=_ATTENTION, arguments=describe_arguments(q=q, k=k, v=v, bias=bias), causal=causal, mask=mask,
+        scale=scale, softcap=softcap, score=score, layout=layout, memory=memory, device=device, dtype=dtype, out=out,
+        options=options,
     )  # fmt: skip
     return Call(request)
 
@@ -275,8 +276,9 @@ def statistics(
     True
     """
     request = Request(
-        q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, options=options, reduction=Statistics(), scoring_note=[],
+        reduction=Statistics(), arguments=describe_arguments(q=q, k=k, v=v, bias=bias), causal=causal, mask=mask,
+        scale=scale, softcap=softcap, score=score, layout=layout, memory=memory, device=device, options=options,
+        scoring_note=[],
     )  # fmt: skip
     return Call(request, partial(statistics_of, request))
 
@@ -343,7 +345,7 @@ def log_sum_exp(
     array([0.16])
     """
     request = Request(
-        q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, out=out, options=options, reduction=LogSumExp(),
+        reduction=LogSumExp(), arguments=describe_arguments(q=q, k=k, bias=bias), causal=causal, mask=mask, scale=scale,
+        softcap=softcap, score=score, layout=layout, memory=memory, device=device, out=out, options=options,
     )  # fmt: skip
     return Call(request)

@@ -20,10 +20,11 @@ from tempfile import TemporaryDirectory
 import h5py
 import numpy as np
 
+import cqsa_arrays as cqsa
 from benchmarks.report import machine, store, table
 from cqsa_arrays.calls import arguments
 from cqsa_arrays.calls.options import Options
-from cqsa_arrays.calls.prepare import Job, Request, prepared
+from cqsa_arrays.calls.prepare import Job, prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.diagnostics.tuning import seconds_of, try_plans
 from cqsa_arrays.planner import rivals, same_for
@@ -48,7 +49,7 @@ def times(device: str) -> Iterator[dict[str, object]]:
 
     def prepare(shape: tuple[int, int, int, bool], dtype: str, stack: ExitStack) -> Job:
         array = np.random.default_rng(0).standard_normal(shape[:3]).astype(dtype)
-        job = stack.enter_context(prepared(Request(q=array, k=array, v=array, causal=shape[3], device=device)))
+        job = stack.enter_context(prepared(cqsa.attention.request(array, array, array, causal=shape[3], device=device)))
         seconds(job)
         return job
 
@@ -73,7 +74,7 @@ def choices(device: str, folder: str) -> Iterator[dict[str, object]]:
                 file[name] = np.random.default_rng(number).standard_normal((heads, tokens, dim), "f4")
         inputs = {name: f"{folder}/inputs.h5:{name}" for name in "qkv"}
         options = {"causal": causal, "memory": f"{budget}MiB", "device": device, "options": Options(overwrite=True)}
-        request = Request(**inputs, out=f"{folder}/out.h5", **options)
+        request = cqsa.attention.request(**inputs, out=f"{folder}/out.h5", **options)
         with prepared(request) as job:
             usual = job.plan.chosen
         try_plans(request)

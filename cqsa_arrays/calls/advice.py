@@ -17,7 +17,7 @@ from ..scoring.masking.base import Mask
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import Distance
-from ..storage import MatchedArray, TokenSource, describe_argument
+from ..storage import Argument, TokenSource
 from ..storage.base.dtype_advice import COLUMN_OF_IDS
 from ..storage.sources.pair_arrays import MIN_READ_KEYS, PairArray
 from ..system.errors import ArgumentError
@@ -126,20 +126,18 @@ def _is_list_of(value: object, kind: type) -> bool:
     return isinstance(value[0], kind) or isinstance(value[-1], kind)
 
 
-def indexable(name: str, given: Any) -> str:
-    """Return the code for the argument ``name`` that can be indexed as in NumPy, which lists and pandas cannot."""
-    if isinstance(given, MatchedArray):
-        given = given.array
-    is_indexable = describe_argument(given).takes_numpy_indices and not isinstance(given, (list, tuple, range))
-    return name if is_indexable else f"np.asarray({name})"
+def indexable(argument: Argument) -> str:
+    """Return the code for an ``argument`` that can be indexed as in NumPy, which lists and pandas cannot."""
+    is_indexable = argument.takes_numpy_indices and not isinstance(argument.given, (list, tuple, range))
+    return argument.role if is_indexable else f"np.asarray({argument.role})"
 
 
-def broadcast_advice(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> str:
+def broadcast_advice(source: TokenSource, given: Argument, inputs: Inputs) -> str:
     """Return what to pass for a ``given`` mask or bias whose shape does not broadcast to the pairs."""
-    if argument == "mask" and _is_vector_of_flags(source):
+    if given.role == "mask" and _is_vector_of_flags(source):
         keys = counted(inputs.lengths["key"], "key")
         return f"It has {source.shape[3]} flags, but k has {keys}. Pass one flag for each key."
-    advice = _rearranging_advice(source, indexable(argument, given), argument, inputs)
+    advice = _rearranging_advice(source, indexable(given), given.role, inputs)
     if advice and _is_in_file(source):
         return f"{advice} Read it into a NumPy array first."
     return advice or _BROADCASTS
@@ -206,7 +204,7 @@ def shape_advice(request: Request, inputs: Inputs, name: str) -> str:
         return transposing_hint(inputs.v, "v") if _is_matrix(inputs.v) and inputs.v.shape[3] == keys else ""
     if inputs.q.shape[:2] == (1, 1):
         return _column_hints(inputs)
-    if q_dim == k_dim and hasattr(request.q, "reshape"):
+    if q_dim == k_dim and hasattr(request.argument("q").given, "reshape"):
         return f" For a grid of points, pass q.reshape(-1, {q_dim})."
     return ""
 
@@ -269,10 +267,15 @@ def shared_axis_advice(request: Request, inputs: Inputs) -> str:
         calls.append(_broadcast_call(request, inputs, name, batch, heads))
     advice = f" Axes of length 1 are not broadcast. To share them without a copy, pass {' and '.join(calls)}."
     fits_as_heads = k.shape[:2] == v.shape[:2] == (1, key_heads) and q.shape[1] == query_heads
-    if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k) and hasattr(request.q, "swapaxes"):
+    if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k) and has_swapaxes(request.argument("q")):
         as_heads = (1, query_heads * batch, *q.shape[2:])
         advice += f" For keys in a file, pass q.swapaxes(0, 1).reshape{as_heads} instead, and undo that on the result."
     return advice
+
+
+def has_swapaxes(argument: Argument) -> bool:
+    """Whether advice may call that method of NumPy on it."""
+    return hasattr(argument.given, "swapaxes")
 
 
 def _broadcast_call(request: Request, inputs: Inputs, name: str, batch: int, heads: int) -> str:
@@ -280,9 +283,9 @@ def _broadcast_call(request: Request, inputs: Inputs, name: str, batch: int, hea
     source = inputs[name]
     _, _, tokens, dim = source.shape
     axes = source.layout.name
-    array = f"cqsa.open({name})[...]" if isinstance(request.argument(name), (str, os.PathLike)) else name
+    array = f"cqsa.open({name})[...]" if request.argument(name).is_name else name
     if "d" not in axes:
-        if describe_argument(request.argument(name)).has_indexes:  # pandas and xarray do not take None as an index
+        if request.argument(name).has_indexes:  # pandas and xarray do not take None as an index
             array = f"{name}.values"
         array += "[..., None]"
     if source.layout.tokens_outside_heads and "h" in axes:

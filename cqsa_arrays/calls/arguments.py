@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -29,16 +28,14 @@ from ..storage import (
     check_locking,
     common_dtype,
     converted,
-    dataset,
     describe_argument,
-    match_arrays,
     unconverted,
 )
 from ..storage.base.dtypes import dtype_name
-from ..storage.base.layout import LETTERS, PAIR_INPUTS, Layout
+from ..storage.base.layout import LETTERS, Layout
 from ..storage.boxes.memory import HostBoxes
 from ..storage.grids.source import copyable_patches, patches_in
-from ..storage.kinds.memory import is_plain
+from ..storage.kinds.stored import check_local
 from ..storage.libraries.host import MemmapSource
 from ..storage.libraries.key_vectors import VectorChunks, along_keys, has_key_pieces
 from ..storage.metadata.advice import number_advice
@@ -76,37 +73,7 @@ LARGE_BUDGET_BYTES = 1 << 30
 
 def named_array(array: Any, argument: str, layout: str | Layout | None, options: Options) -> Any:
     """Open the dataset if ``array`` is a name such as "file.h5:/q". Return any other ``array`` as it is."""
-    if not isinstance(array, (str, os.PathLike)):
-        describe_argument(array, argument).check_open()
-        return array
-    _check_local(os.fspath(array), argument)
-    return dataset(
-        os.fspath(array), layout=layout, argument=argument, locking=options.locking, follow_links=options.follow_links
-    )
-
-
-def _check_local(path: str, argument: str) -> None:
-    """Raise ArgumentError for a URL, and for a path that only a shell would expand."""
-    if not isinstance(path, str) or os.path.lexists(path.partition("/")[0]):
-        return
-    if path.startswith("~/"):
-        sentence = f"the path {path!r} begins with ~, which is not expanded"
-        remedy = f"Pass {os.path.expanduser(path)!r}."
-        raise ArgumentError(argument, repr(path), "a path without ~", remedy, sentence=sentence)
-    if re.match(r"(https?|ftp|s3|gs|gcs|az|abfs|hdfs|hf)://", path):
-        remedy = "Open it with zarr or xarray and pass the array, or download the file."
-        if argument == "out":
-            remedy = "Write a local file, and upload it afterwards."
-        raise ArgumentError(argument, f"the URL {path!r}", "a local path", remedy)
-
-
-def matched_arguments(given: dict[str, Any], layout: str | None, options: Options) -> dict[str, Any]:
-    """Return q, k, v, mask and bias by name, with their files found and their dimensions and labels matched."""
-    if all(array is None or is_plain(array) for array in given.values()):
-        return given
-    layouts = dict.fromkeys(given.keys() - PAIR_INPUTS, layout)
-    arrays = {name: named_array(array, name, layouts.get(name), options) for name, array in given.items()}
-    return match_arrays(arrays, layout)
+    return describe_argument(array, argument).opened(layout, options).given
 
 
 def check_layout(layout: object) -> None:
@@ -528,7 +495,7 @@ def check_out_path(out: object) -> None:
         found = ascii(path) if isinstance(path, (str, bytes)) else type_phrase(out)
         remedy = "No file can have that name: choose another one." if path else out_advice(out)
         raise ArgumentError("out", found, "an array to fill, a path or None", remedy)
-    _check_local(str(path), "out")
+    check_local(str(path), "out")
 
 
 def shown(value: object) -> str:

@@ -6,7 +6,7 @@ from typing import Any
 
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
-from ..storage import MatchedArray, TokenSource, describe_argument, unconverted
+from ..storage import TokenSource, describe_argument, unconverted
 from ..storage.arguments.parameter_labels import with_file_labels
 from ..storage.coordinates.labels import has_same_labels
 from ..system.errors import ArgumentError
@@ -24,8 +24,7 @@ def check_bandwidth_order(call: Request, keys: TokenSource, query_name: str = "q
     source = unconverted(keys)
     if "d" not in source.positions:
         return
-    k = call.k.array if isinstance(call.k, MatchedArray) else call.k
-    if _has_named_bandwidths(score, describe_argument(k).indexes[source.layout.name.index("d")]):
+    if _has_named_bandwidths(score, call.argument("k").indexes[source.layout.name.index("d")]):
         return
     order = f"{key_name} has its columns in another order than {query_name}"
     sentence = f"the bandwidths have no names of columns, and {order}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -11,8 +10,7 @@ from typing import Any
 import numpy as np
 
 from ..planner.groups import WHOLE
-from ..storage import LazyArray, as_array, describe_argument, is_on_gpu, like, share_elements
-from ..storage.kinds.memory import is_plain
+from ..storage import Argument, LazyArray, as_array, describe_argument, is_on_gpu, like, share_elements
 from ..storage.metadata.tensors import refuse_unreadable
 from ..storage.sources.inputs import NamedShapes
 from ..storage.writing.targets import DiskTarget
@@ -31,41 +29,41 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     An output file keeps the single axis. Raises ArgumentError if an array has other batch axes than ``q``, or if
     merging them would need a copy.
     """
-    row_name = request.reduction.inputs[0].name
-    axes = _batch_axes(request.argument(row_name), row_name)
+    rows = request.row_argument
+    axes = _batch_axes(rows)
     if len(axes) < 2 or request.layout is not None:  # a layout has at most one batch axis
         return request, lambda results: results
     targets = given_arrays(request.out)  # empty if ``out`` is a path or None
     inputs = _merged_inputs(request, axes)
-    mask = with_arrays(request.mask, lambda array: _broadcast(array, "mask", axes))
+    mask = with_arrays(request.mask, lambda array: _broadcast(describe_argument(array, "mask"), axes))
     out = request.out
     if targets:
         out = tuple(_merged_target(target, axes) for target in targets)
-    bias = _broadcast(request.bias, "bias", axes)
+    bias = _broadcast(request.argument("bias"), axes)
     _check_pair_axes(request, axes)
 
     def restore(results: dict[str, Any]) -> dict[str, Any]:
         # The run saw only CuPy's views, and did not wait. Their owner may reuse the memory on its own stream.
-        if is_cupy(inputs[row_name]) and _has_foreign_gpu_array(request):
-            synchronize(inputs[row_name])
+        if is_cupy(inputs[rows.role]) and _has_foreign_gpu_array(request):
+            synchronize(inputs[rows.role])
         if request.out is not None:  # the caller's own arrays have their axes; the arrays of a file stay as they are
             return results | dict(zip(results, map(array_of, targets), strict=False))
         shaped = {name: array.reshape((*axes, *array.shape[1:])) for name, array in results.items()}
         if not request.reduction.keeps_library:  # such as statistics, which stay NumPy or CuPy arrays
             return shaped
         models = {name: request.argument(request.reduction.labelled_like(name)[0]) for name in shaped}
-        return {name: like(array, models[name]) for name, array in shaped.items()}
+        return {name: like(array, models[name].given) for name, array in shaped.items()}
 
-    merged = request.with_arrays(inputs)
+    merged = request.with_arrays(inputs | {"bias": bias})
     shapes = _given_shapes(request, inputs)
-    return replace(merged, mask=mask, bias=bias, out=out, batch_axes=axes, given_shapes=shapes), restore
+    return replace(merged, mask=mask, out=out, batch_axes=axes, given_shapes=shapes), restore
 
 
 def _given_shapes(request: Request, merged: dict[str, Any]) -> NamedShapes:
     """Return the caller's shapes of the inputs that ``merged`` replaces."""
     shapes = []
     for name, array in merged.items():
-        given = request.argument(name)
+        given = request.argument(name).given
         if array is not given:
             shapes.append((name, tuple(given.shape)))
     return tuple(shapes)
@@ -81,36 +79,38 @@ def _has_foreign_gpu_array(request: Request) -> bool:
 def _check_pair_axes(request: Request, axes: tuple[int, ...]) -> None:
     """Raise ArgumentError if a mask or bias with batch axes does not broadcast. Later checks see it merged."""
     parts = given_mask_arrays(checked_mask(request.mask))
-    arrays = [("bias", request.bias), *(("mask", part.array) for part in parts if not part.is_transposed)]
-    for name, array in arrays:
-        if _batch_axes(array, name):
-            pairs = (*request.q.shape[-3:-1], request.k.shape[-2])
+    masks = [describe_argument(part.array, "mask") for part in parts if not part.is_transposed]
+    for argument in (request.argument("bias"), *masks):
+        if _batch_axes(argument):
+            array = argument.given
+            pairs = (*request.argument("q").shape[-3:-1], request.argument("k").shape[-2])
             if any(length not in (1, full) for length, full in zip(array.shape[-3:], pairs, strict=True)):
                 expected = f"one that broadcasts to {(*axes, *pairs)}"
                 remedy = "The last axes are heads, queries and keys, and each may have length 1."
                 found = f"an array of shape {tuple(array.shape)}"
                 sentence = f"its shape {tuple(array.shape)} does not broadcast to {(*axes, *pairs)}"
-                raise ArgumentError(name, found, expected, remedy, sentence=sentence)
+                raise ArgumentError(argument.role, found, expected, remedy, sentence=sentence)
 
 
 def _merged_inputs(request: Request, axes: tuple[int, ...]) -> dict[str, Any]:
     """Return by name the inputs that have batch axes, each with a single one."""
-    arrays = request.arrays
     reduction = request.reduction
     merged = {}
     for spec in sorted(reduction.all_inputs, key=lambda spec: spec.name):
         if spec.along == WHOLE:
             continue
         name = spec.name
-        array = arrays.get(name)
-        if request.q is None and spec != reduction.inputs[0]:  # a further input of a layer, such as a residual
-            has_joined_heads = "bnd" in spec.layouts and _batch_axes(array, name, inner_rank=2)
+        array = request.argument(name)
+        if array.is_matched:
+            continue
+        if "q" not in request.arguments and spec != reduction.inputs[0]:  # such as the residual of a layer
+            has_joined_heads = "bnd" in spec.layouts and _batch_axes(array, inner_rank=2)
             if has_joined_heads:
-                merged[name] = _merged(array, name, axes, inner_rank=2)
+                merged[name] = _merged(array, axes, inner_rank=2)
             else:
-                merged[name] = _broadcast(array, name, axes)
-        elif spec.made_by is None or hasattr(array, "reshape"):
-            merged[name] = _merged(array, name, axes, inner_rank=2 if spec.scalars else 3)
+                merged[name] = _broadcast(array, axes)
+        elif spec.made_by is None or hasattr(array.given, "reshape"):
+            merged[name] = _merged(array, axes, inner_rank=2 if spec.scalars else 3)
     return merged
 
 
@@ -119,16 +119,19 @@ def _merged_target(target: Any, axes: tuple[int, ...]) -> Any:
     if isinstance(target, DiskTarget):
         return target.merged(axes)
     inner_rank = 2 if target.ndim == len(axes) + 2 else 3
-    return _merged(target, "out", axes, inner_rank)
+    return _merged(describe_argument(target, "out"), axes, inner_rank)
 
 
-def _batch_axes(array: Any, name: str, inner_rank: int = 3) -> tuple[int, ...]:
+def _batch_axes(argument: Argument, inner_rank: int = 3) -> tuple[int, ...]:
     """Return the shape before the last ``inner_rank`` axes, by default (heads, tokens, dim).
 
     Only arrays in memory have such axes; for anything else the result is empty.
     """
-    if not is_plain(array):
-        describe_argument(array, name).check_open()  # an array of a closed file may raise even in ``hasattr``
+    array = argument.given
+    if argument.is_matched:
+        return ()
+    if not argument.is_plain:
+        argument.check_open()  # an array of a closed file may raise even in ``hasattr``
     try:
         shape = array.shape if hasattr(array, "reshape") else None
     except (AttributeError, RuntimeError):  # such as a nested tensor, which is refused when it is opened
@@ -136,7 +139,7 @@ def _batch_axes(array: Any, name: str, inner_rank: int = 3) -> tuple[int, ...]:
     if not isinstance(shape, tuple) or len(shape) <= inner_rank:
         return ()
     if len(shape) > inner_rank + 1:  # the axes will be compared, and a traced tensor has no numbers there
-        refuse_unreadable(array, name)
+        refuse_unreadable(array, argument.role)
     return tuple(shape)[:-inner_rank]
 
 
@@ -144,14 +147,16 @@ def _axes_text(axes: tuple[int, ...]) -> str:
     return f"it has the batch axes {axes}" if axes else "it has no batch axes"
 
 
-def _cannot_be_merged(array: Any) -> bool:
-    """Whether ``array`` is the name of a file, or an array without ``reshape``, such as a dataset."""
-    return isinstance(array, (str, os.PathLike)) or (hasattr(type(array), "shape") and not hasattr(array, "reshape"))
+def _cannot_be_merged(argument: Argument) -> bool:
+    """Whether it is the name of a file, or an array without ``reshape``, such as a dataset."""
+    array = argument.given
+    return argument.is_name or (hasattr(type(array), "shape") and not hasattr(array, "reshape"))
 
 
-def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -> Any:
+def _merged(array: Argument, axes: tuple[int, ...], inner_rank: int = 3) -> Any:
     """Return ``array`` as a NumPy or CuPy array over the same memory, with its batch ``axes`` merged into one."""
-    array_axes = _batch_axes(array, name, inner_rank)
+    name = array.role
+    array_axes = _batch_axes(array, inner_rank)
     if array_axes != axes:
         remedy = "All arrays need the same axes before (heads, tokens, dim)."
         if 1 in (*array_axes, *axes) or len(array_axes) < len(axes):
@@ -161,7 +166,7 @@ def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -
             sentence = f"q has the batch axes {axes}, but this kind of array can have only one"
             remedy = "Pass it as a NumPy array with these axes, or merge the batch axes of all arrays into one."
         raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy, sentence=sentence)
-    plain = as_array(array, name)
+    plain = as_array(array.given, name)
     with scope_of(plain):
         merged = plain.reshape((math.prod(array_axes), *plain.shape[-inner_rank:]))
     if merged.size and not share_elements(plain, merged):
@@ -172,19 +177,20 @@ def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -
     return merged
 
 
-def _broadcast(array: Any, name: str, axes: tuple[int, ...]) -> Any:
+def _broadcast(argument: Argument, axes: tuple[int, ...]) -> Any:
     """Return a mask, bias or residual with its batch axes broadcast to ``axes``, and merged into one.
 
     The result is a view if a reshape is enough. Otherwise it is a lazy array that gathers each block when it is read.
     """
-    array_axes = _batch_axes(array, name)
+    array, name = argument.given, argument.role
+    array_axes = _batch_axes(argument)
     if not array_axes:  # None, or anything else without batch axes
         return array
     refuse_causal_bias(array, name, *array.shape[-2:])  # its class is lost in the next step
     plain = as_array(array, name)
     # One entry for all, or one for each: reshape. For an array on a GPU, ``_merged`` raises if that needs a copy.
     if math.prod(array_axes) == 1 or (array_axes == axes and (plain.flags.c_contiguous or is_on_gpu(plain))):
-        return _merged(plain, name, array_axes)
+        return _merged(describe_argument(plain, name), array_axes)
     aligned_lengths = zip(reversed(array_axes), reversed(axes), strict=False)
     if len(array_axes) > len(axes) or any(length not in (1, full) for length, full in aligned_lengths):
         remedy = "Each must have the same length as in q, or length 1."

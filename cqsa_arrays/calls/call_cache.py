@@ -347,7 +347,7 @@ def _float64_check(first: Pass, inputs: Mapping[InputKey, _Input]) -> Callable[[
     q = next(described for described in inputs.values() if described.name == "q")
     k = next(described for described in inputs.values() if described.name == "k")
     score = first.attention.score
-    is_masked = request.mask is not None or request.bias is not None
+    is_masked = request.has_mask_or_bias
 
     def needs_float64(arrays: Mapping[str, Any]) -> bool:
         return scored.needs_float64(Inputs(q=q.source(arrays), k=k.source(arrays)), score, is_masked=is_masked)

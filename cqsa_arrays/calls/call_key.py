@@ -7,6 +7,7 @@ So a new field is covered without a change to this file. A value of an unknown t
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from dataclasses import fields
 from operator import attrgetter
 from pathlib import Path
@@ -21,18 +22,18 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, GivenArray, causal_offsets
 from ..scoring.masking.intervals import Causal, Full, Window
 from ..scoring.scores.score import Distance
-from ..storage import SUPPORTED, Layout, MatchedArray, as_array
+from ..storage import SUPPORTED, Argument, Layout, as_array
 from ..storage.kinds.memory import is_plain
 from ..storage.libraries.host import base_memmap, is_mapped
 from ..system.addresses import address_of, address_range, ranges_overlap
 from ..system.gpu_scope import is_cupy
 from ..system.limits import processors, thread_limit
 from .options import DEFAULTS
-from .request import NO_STATE, Request
+from .request import NO_STATE, Request, describe_arguments
 
 _DESCRIBED = frozenset({
-    "reduction", "q", "k", "v", "others", "bias", "mask", "mask_arrays", "distance_bias", "out", "options", "state",
-    "batch_axes", "given_shapes", "scoring_note",
+    "reduction", "arguments", "mask", "distance_bias", "out", "options", "state", "batch_axes", "given_shapes",
+    "scoring_note",
     "files_read_earlier",  # they matter only if ``out`` is a path, and such a call is not cached
 })  # fmt: skip
 _settings_of = attrgetter(*(field.name for field in fields(Request) if field.name not in _DESCRIBED))
@@ -58,7 +59,7 @@ class GrowingShape(NamedTuple):
 
 
 class ArrayKey(NamedTuple):
-    """What the checks read of an input. The ``layout`` is that of a ``MatchedArray``."""
+    """What the checks read of an input. The ``layout`` is None unless it is matched."""
 
     name: str
     given_type: type
@@ -119,7 +120,7 @@ class CallDescription(NamedTuple):
 
 def describe_call(request: Request) -> CallDescription | None:
     """Describe ``request``; None if it cannot be cached. Raises ArgumentError for an array that cannot be read."""
-    if request.state is not NO_STATE or request.mask_arrays:
+    if request.state is not NO_STATE or MASKS[0] in request.arguments:
         return None
     settings = _settings_of(request)
     if request.options is not DEFAULTS:
@@ -132,7 +133,7 @@ def describe_call(request: Request) -> CallDescription | None:
     if request.scale is not None and not request.scale:  # 0.0 equals -0.0, but its scores have another sign
         return None
 
-    arguments = {"q": request.q, "k": request.k, "v": request.v, "bias": request.bias, **request.others}
+    arguments = request.arguments
     identified: tuple[object, ...] = () if request.distance_bias is None else (request.distance_bias,)
     mask = request.mask
     mask_key: object = None
@@ -140,14 +141,15 @@ def describe_call(request: Request) -> CallDescription | None:
         mask_arrays = _arrays_of_mask(mask)
         if mask_arrays is None:
             return None
-        arguments |= mask_arrays
+        if mask_arrays:
+            arguments = {**arguments, **describe_arguments(**mask_arrays)}
         if type(mask) in _SMALL_MASKS:
             mask_key = mask, causal_offsets(mask)
         else:
             mask_key = id(mask)
             identified += (mask,)
-    else:
-        arguments["mask1"] = mask
+    elif mask is not None:
+        arguments = {**arguments, **describe_arguments(mask1=mask)}
 
     described = _described_arrays(request, arguments)
     if described is None:
@@ -188,7 +190,7 @@ def _arrays_of_mask(mask: Mask) -> dict[str, Any] | None:
 
 
 def _described_arrays(
-    request: Request, arguments: dict[str, Any]
+    request: Request, arguments: Mapping[str, Argument]
 ) -> tuple[dict[str, Any], tuple[ArrayKey, ...]] | None:
     """Return the ``arguments`` as NumPy or CuPy arrays, and their keys; None if a key would not be enough.
 
@@ -198,21 +200,14 @@ def _described_arrays(
     arrays = {}
     array_keys = []
     key_count = 0
-    for name, given in arguments.items():
-        if given is None:
-            continue
-        argument = given
-        layout = None
-        if type(given) is MatchedArray and not given.positions:
-            argument = given.array
-            layout = given.layout
-        array: Any  # of NumPy or CuPy
-        if type(argument) is np.ndarray:
-            array = argument
-        elif is_plain(argument):
-            array = as_array(argument, "mask" if name in MASKS else name)
-        else:
+    for name, argument in arguments.items():
+        array = argument.given
+        if argument.positions:
             return None
+        if type(array) is not np.ndarray:
+            if not is_plain(array):
+                return None
+            array = as_array(array, argument.role)
         shape = array.shape
         strides = array.strides
         if not shape:
@@ -230,7 +225,7 @@ def _described_arrays(
             shape = GrowingShape(shape[:axis], key_count.bit_length(), other_length, shape[axis + 1 :])
             strides = strides[-1:]
         arrays[name] = array
-        array_keys.append(ArrayKey(name, type(argument), layout, shape, strides, array.dtype, gpu))
+        array_keys.append(ArrayKey(name, type(argument.given), argument.layout, shape, strides, array.dtype, gpu))
     return arrays, tuple(array_keys)
 
 

@@ -10,7 +10,6 @@ from ..planner import Problem
 from ..planner.kernel import NUMBA, VECTOR
 from ..planner.protocols import Compiled
 from ..planner.symmetry import SYMMETRIC
-from ..storage import is_on_gpu
 from ..system.errors import OR_START_OVER, ArgumentError, DeviceError, KernelError
 from ..system.wording import Choice, Phrase
 from .request import Request, unfinished_job
@@ -34,7 +33,7 @@ def with_kernel_device(request: Request) -> Request:
         found = f"{kernel!r}, a kernel of the CPU"
         sentence = f"{kernel!r} is a CPU kernel, but the device is {request.device}"
         raise ArgumentError("kernel", found, f"'auto' on {request.device}", use_cpu, sentence=sentence)
-    if any(map(is_on_gpu, request.arrays.values())):
+    if request.has_gpu_argument:
         remedy = "Leave it out, or copy the arrays to the host first."
         found = f"{kernel!r}, a kernel of the CPU"
         sentence = f"{kernel!r} is a CPU kernel, but the arrays are on a GPU"

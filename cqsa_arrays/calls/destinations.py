@@ -22,7 +22,6 @@ from ..storage import (
     DiskArray,
     Layout,
     Locking,
-    MatchedArray,
     Output,
     TokenSource,
     check_like,
@@ -34,9 +33,7 @@ from ..storage import (
 from ..storage.arguments.dimensions import with_row_labels
 from ..storage.arguments.result_arrays import empty_for
 from ..storage.base.dtypes import dtype_name
-from ..storage.grids.patches import cells_of
 from ..storage.grids.source import patches_in
-from ..storage.kinds.memory import is_plain
 from ..storage.writing.partfile import check_netcdf_dtype
 from ..storage.writing.target_sink import writer_bytes
 from ..storage.writing.targets import DiskTarget
@@ -113,7 +110,7 @@ def _check_library_has_dtype(request: Request, rows: TokenSource, dtype: np.dtyp
     stored_rows = rows.innermost
     if dtype == stored_rows.dtype or not request.reduction.keeps_library:
         return
-    model = cells_of(request.row_array)
+    model = request.row_argument.cells.given
     if type(model) is np.ndarray or is_cupy(model) or dtype_name(dtype) not in FLOATS:
         return
     sample = Output("", (1, 1, 1, 1), dtype, Layout("bhnd"))
@@ -264,7 +261,7 @@ def result_arrays(outputs: list[Output], out: Any, on_gpu: bool, model: Any) -> 
         elif on_gpu:
             array = sys.modules["cupy"].empty(output.physical_shape, output.dtype)
         else:
-            array = empty_for(cells_of(model), output.physical_shape, output.dtype)
+            array = empty_for(model, output.physical_shape, output.dtype)
         arrays[output.name] = array
         if targets and not on_gpu:
             array = array.view(np.ndarray)  # the caller's array may be a subclass, such as np.matrix
@@ -294,17 +291,17 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
     row_input, feature_input = reduction.labelled_like(output.name)
     if output.name in reduction.returns:  # a pass has all its results in one place, but dv belongs where v is
         array = _moved(array, output, checked.inputs[row_input].innermost.device_index)
-    row_array = request.argument(row_input)
+    rows = request.argument(row_input)
+    array = like(array, rows.cells.given)
     if output.grid is not None:
-        return with_grid_labels(like(array, cells_of(row_array)), checked, output)
-    if is_plain(row_array):  # it has no names or labels, only a library
-        return like(array, row_array)
-    given = {name: value.array if isinstance(value, MatchedArray) else value for name, value in request.arrays.items()}
-    array = like(array, given[row_input])
+        return with_grid_labels(array, checked, output)
+    if rows.is_plain:  # it has no names or labels, only a library
+        return array
     source = checked.inputs[row_input]
     if feature_input:  # the input that labels the last axis, such as v for attention
-        return with_dimensions(array, given[row_input], given[feature_input], source, checked.inputs[feature_input])
-    return with_row_labels(array, output.layout, given[row_input], source, new_axes(reduction, feature_input))
+        features = request.argument(feature_input)
+        return with_dimensions(array, rows.given, features.given, source, checked.inputs[feature_input])
+    return with_row_labels(array, output.layout, rows.given, source, new_axes(reduction, feature_input))
 
 
 def _moved(array: Any, output: Output, index: int | None) -> Any:

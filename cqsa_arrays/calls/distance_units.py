@@ -10,16 +10,13 @@ from ..scoring.expressions.formula import SQUARE
 from ..scoring.expressions.tracing import collected_constants, trace
 from ..scoring.expressions.tree import nodes_of, variables_of
 from ..scoring.scores.score import Distance
-from ..storage import DiskArray, describe_argument
-from ..storage.grids.patches import cells_of
-from ..storage.kinds.memory import is_plain
+from ..storage import Argument, describe_argument
 from ..storage.metadata.quantities import check_units, is_other_multiple, is_ratio
 from ..storage.metadata.unit_names import split_origin
 from ..storage.parts.bounds import with_unit_of_bounds
 from ..system.earlier_releases import misread_job_error
 from ..system.errors import ArgumentError
 from .advice import refuse_uncalled
-from .arguments import named_array
 from .request import Request, earlier_job
 
 logger = logging.getLogger("cqsa_arrays")
@@ -32,9 +29,9 @@ def with_checked_units(request: Request) -> Request:
     """
     if request.score is None or not request.needs_matching or request.state.has_checked_units:
         return request
-    if is_plain(request.q) and is_plain(request.k):
+    if request.argument("q").is_plain and request.argument("k").is_plain:
         return request
-    points = [(name, unit) for name in ("q", "k") for unit in _units_of_points(request, name)]
+    points = [(name, unit) for name in ("q", "k") for unit in _units_of_points(request.opened(name).cells)]
     if not points:
         return request
     try:
@@ -46,13 +43,11 @@ def with_checked_units(request: Request) -> Request:
     return request.with_state(has_checked_units=True)
 
 
-def _units_of_points(request: Request, name: str) -> list[Any]:
-    array = named_array(request.argument(name), name, request.layout, request.options)
-    cells = cells_of(array)
-    if isinstance(cells, DiskArray):
-        unit = with_unit_of_bounds(cells.stored, cells.locking).units
-        return [] if unit is None else [unit]
-    return describe_argument(cells, name).units
+def _units_of_points(points: Argument) -> list[Any]:
+    if points.stored is None:
+        return points.units
+    unit = with_unit_of_bounds(points.stored, points.locking).units
+    return [] if unit is None else [unit]
 
 
 def _check(score: Any, points: list[tuple[str, Any]]) -> None:

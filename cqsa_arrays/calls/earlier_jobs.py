@@ -26,7 +26,7 @@ from .misread_values import misread_values
 from .parts import takes_call_layout
 from .passes import check_call
 from .prepare import checked_request
-from .request import Request, unfinished_call
+from .request import Request, describe_arguments, unfinished_call
 from .unapplied_types import check_stored_values
 
 RecordedArrays = Mapping[str, DiskArray | Patches]
@@ -54,7 +54,7 @@ def misreading(
     if not quirks.is_before_0_11:
         return None
     try:
-        for name, array in arrays.items():
+        for name, array in describe_arguments(**arrays).items():
             fault = misread_values(array, name, quirks | records[name].quirks)
             if fault is not None:
                 return fault

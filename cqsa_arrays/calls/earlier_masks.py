@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 from itertools import product
-from typing import Any
 
 import numpy as np
 
 from ..durable.provenance.inputs import read_known_inputs
-from ..durable.records.call_record import unfinished_passes
 from ..durable.records.job_record import JobRecord
 from ..engine import Inputs
 from ..scoring.expressions.integers import values
@@ -17,11 +15,11 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import FIRST_ARRAY, Condition, tree_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
-from ..storage import LazyArray, describe_argument
+from ..storage import Argument, LazyArray, describe_argument
 from ..storage.grids.column import CellColumn
 from ..system.errors import ArgumentError
 from .masks import gives_differences, is_column, with_sorted_differences
-from .request import Request, unfinished_call, unfinished_job
+from .request import Request, unfinished_call
 
 _TILE_ROWS = 64
 _TILE_KEYS = 2048
@@ -29,23 +27,22 @@ _TILE_KEYS = 2048
 _BOOLEAN_PAIRS = 1 << 15
 
 
-def column_as_begun(array: Any, name: str, request: Request) -> Any:
+def column_as_begun(argument: Argument, name: str, request: Request) -> Argument:
     """Return a NumPy column with an element for each key, if its job has recorded the input ``name`` so.
 
     Releases before 0.10.8 broadcast most columns to all keys.
     """
-    if not request.options.durable or request.options.restart:
-        return array
+    array = argument.given
     if type(array) not in (np.ndarray, CellColumn) or not is_column(array):
-        return array
-    out = request.state.call_out or os.fspath(request.out)
-    record = unfinished_passes(out) or unfinished_job(request)
+        return argument
+    record = unfinished_call(request)
     if record is None:
-        return array
+        return argument
+    out = request.state.call_out or os.fspath(request.out)
     recorded = read_known_inputs(record.inputs, out, record.request).get(name)
     if recorded is None or recorded.shape[:-1] != array.shape[:-1]:  # the comparison with the record reports it
-        return array
-    return np.broadcast_to(array, recorded.shape)
+        return argument
+    return describe_argument(np.broadcast_to(array, recorded.shape), argument.role)
 
 
 def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs: Inputs) -> tuple[Mask, Inputs]:

@@ -20,7 +20,7 @@ from ..storage.metadata.netcdf import default_fill
 from ..storage.opening.disk_array import DiskArray
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, CqsaError
-from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM, named_array
+from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM
 from .request import Request
 
 # For a variable with a valid range, unless our own reader can read it.
@@ -55,7 +55,7 @@ def field_advice(request: Request, keys: int) -> str:
     axis_text = f"dimension {v.dims[token_axis]!r}" if has_labels(v) else "first axis"
     joining = _labelled_advice(v, token_axis, keys) if has_labels(v) else _reshaping_advice(request, v, keys)
     advice = f"If its {axis_text} has the tokens, join its other axes: {joining}"
-    if request.argument("grad_output") is not None:
+    if "grad_output" in request.arguments:
         advice += " Join the same axes of grad_output."
     columns = math.prod(shape[:token_axis] + shape[token_axis + 1 :])
     if columns > MAX_HEAD_DIM:
@@ -69,7 +69,7 @@ def field_advice(request: Request, keys: int) -> str:
 def _opened(request: Request, name: str) -> Any:
     """Return the input ``name``, or the array that it names. None if that cannot be opened."""
     try:
-        return named_array(request.argument(name), name, None, request.options)
+        return request.argument(name).opened(None, request.options).given
     except CqsaError:  # the error that is being explained comes first
         return None
 
@@ -134,7 +134,7 @@ def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
 
 def _reading_advice(request: Request, v: Any, reshape: str) -> str:
     """Return how to read the decoded values of ``v`` and ``reshape`` them; "" if that takes another library."""
-    if isinstance(request.argument("v"), (str, os.PathLike)):
+    if request.argument("v").is_name:
         return f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
     if isinstance(v, DiskArray) and v.stored.has_parts:  # the caller may have passed a name, or a virtual dataset
         return f"open it with cqsa.open, and pass v[...].{reshape}."

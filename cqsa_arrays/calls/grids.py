@@ -12,7 +12,7 @@ from ..engine import Inputs
 from ..planner.reduction import Reduction
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import windows_in
-from ..storage import DiskArray, MatchedArray, Output, TokenSource
+from ..storage import Argument, Output, TokenSource
 from ..storage.arguments.dimensions import is_generated
 from ..storage.arguments.pairing import Axis, axes_of, check_axes
 from ..storage.base.layout import MAX_FILE_RANK, MAX_GRID_RANK
@@ -83,9 +83,10 @@ def check_plain_pairs(source: TokenSource, argument: str, inputs: Inputs) -> Non
         raise ArgumentError(argument, found, "an element for each key", f"Pass cqsa.patches({argument}, 1).")
 
 
-def refuse_column_from_patches(array: Any, argument: str) -> None:
+def refuse_column_from_patches(array: Argument) -> None:
     """Raise ArgumentError if a mask or bias is the result of a ufunc on patches, which would apply to the queries."""
-    if is_from_patches(array):
+    if is_from_patches(array.given):
+        argument = array.role
         example = "np.isfinite(x)" if argument == "mask" else "np.log(x)"
         remedy = f"For the keys, apply it to the array first, as in cqsa.patches({example}, 1)."
         remedy += f" For the queries, pass {example}.reshape(-1, 1)."
@@ -102,7 +103,7 @@ def presence_of_keys(request: Request, inputs: Inputs) -> Patches | None:
     keys = patches_in(inputs.k)
     if keys is None or not keys.fills_cells:
         return None
-    return Patches(request.k.array, keys.geometry.presence)
+    return Patches(request.argument("k").cells.given, keys.geometry.presence)
 
 
 def share_missing_cells(inputs: Inputs) -> None:
@@ -165,19 +166,19 @@ def check_windows(mask: Mask, inputs: Inputs) -> None:
                 raise ArgumentError("mask", found, expected, remedy, sentence=sentence)
 
 
-def check_grid_labels(arrays: Mapping[str, Any], mask: Mask) -> None:
+def check_grid_labels(arrays: Mapping[str, Argument], mask: Mask) -> None:
     """Raise ArgumentError if the names or labels of patches contradict those of the keys, with which they are paired.
 
     The queries may be other cells, such as those of a later time, so their labels must agree only under a window.
     """
     keys = arrays["k"]
-    if not isinstance(keys, Patches):
+    if not keys.is_patches:
         return
     for name, array in arrays.items():
-        if not isinstance(array, Patches) or has_same_cells(array, keys):
+        if not array.is_patches or has_same_cells(array, keys):
             continue
         if name != "q":
-            _check_axes(_grid_axes(array), _grid_axes(keys), "mask" if name in MASKS else name, of_channels=False)
+            _check_axes(_grid_axes(array), _grid_axes(keys), array.role, of_channels=False)
         elif windows_in(mask):
             check_axes(_grid_axes(array), _grid_axes(keys), name, "k", _LIKE_KEYS)
             _check_orientation(_grid_axes(array), _grid_axes(keys))
@@ -185,9 +186,10 @@ def check_grid_labels(arrays: Mapping[str, Any], mask: Mask) -> None:
             _check_orientation(_axes_within_patches(array), _axes_within_patches(keys))
 
 
-def _axes_within_patches(patches: Patches) -> list[Axis]:
+def _axes_within_patches(patches: Argument) -> list[Axis]:
     """Return the axes along which a patch has several cells. The others do not affect the order of its elements."""
-    return [axis for axis, size in zip(_grid_axes(patches), patches.geometry.sizes, strict=False) if size > 1]
+    sizes = patches.given.geometry.sizes
+    return [axis for axis, size in zip(_grid_axes(patches), sizes, strict=False) if size > 1]
 
 
 def _check_orientation(axes: list[Axis], key_axes: list[Axis]) -> None:
@@ -225,16 +227,14 @@ def _direction(labels: Any) -> int:
     return 1 if rises > falls else -1
 
 
-def check_channel_labels(matched: Mapping[str, Any], inputs: Inputs) -> None:
+def check_channel_labels(matched: Mapping[str, Argument], inputs: Inputs) -> None:
     """Raise ArgumentError if the names or labels of the channels of q contradict those of k.
 
     If only one of the two is patches, the vectors of the other count as one axis of channels.
     """
     q = matched["q"]
     k = matched["k"]
-    if not isinstance(q, Patches) and not isinstance(k, Patches):
-        return
-    if isinstance(q, Patches) and isinstance(k, Patches) and has_same_cells(q, k):
+    if not (q.is_patches or k.is_patches) or has_same_cells(q, k):
         return
     axes = _channel_axes(q, inputs.q)
     key_axes = _channel_axes(k, inputs.k)
@@ -242,33 +242,30 @@ def check_channel_labels(matched: Mapping[str, Any], inputs: Inputs) -> None:
         _check_axes(axes, key_axes, "q", of_channels=True)
 
 
-def _channel_axes(array: Any, source: TokenSource) -> list[Axis]:
+def _channel_axes(array: Argument, source: TokenSource) -> list[Axis]:
     """Return the names and labels of the axes within a row; nothing if the array has none.
 
     An axis of length 1 may stand anywhere, so it is left out beside longer ones.
     """
-    if isinstance(array, Patches):
-        axes = axes_of(array.array)
-        geometry = array.geometry
+    axes = axes_of(array.cells)
+    if array.is_patches:
+        geometry = array.given.geometry
         long_axes = [axis for axis in geometry.channel_axes if geometry.array_shape[axis] > 1]
         return [axes[axis] for axis in long_axes or geometry.channel_axes] if axes else []
-    axes = axes_of(array.array if isinstance(array, MatchedArray) else array)
     return [axis for axis, letter in zip(axes, source.layout.name, strict=False) if letter == "d"]
 
 
-def has_same_cells(patches: Patches, other: Patches) -> bool:
-    """Whether both are made of the same array, with the same axes as their grid."""
-    if patches.geometry.axes != other.geometry.axes:
+def has_same_cells(array: Argument, other: Argument) -> bool:
+    """Whether both are patches of the same array, with the same axes as their grid."""
+    if not (array.is_patches and other.is_patches):
         return False
-    if isinstance(patches.array, DiskArray) and isinstance(other.array, DiskArray):
-        return patches.array.stored == other.array.stored
-    return patches.array is other.array
+    return array.given.geometry.axes == other.given.geometry.axes and array.cells.identity == other.cells.identity
 
 
-def _grid_axes(patches: Patches) -> list[Axis]:
+def _grid_axes(patches: Argument) -> list[Axis]:
     """Return the names and labels of the axes of the grid; nothing if its array has none."""
-    axes = axes_of(patches.array)
-    return [axes[axis] for axis in patches.geometry.axes] if axes else []
+    axes = axes_of(patches.cells)
+    return [axes[axis] for axis in patches.given.geometry.axes] if axes else []
 
 
 def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_channels: bool) -> None:
@@ -282,9 +279,9 @@ def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_cha
             expected = f"the order of k, {key_names}"
             sentence = f"the axes of its {part} are {names}, but k has them in the order {key_names}"
             raise ArgumentError(argument, f"the axes {names} of its {part}", expected, remedy, sentence=sentence)
-        if axis.name is None or key_axis.name is None or axis.labels is None or key_axis.labels is None:
+        if axis.name is None or key_axis.name is None:
             continue
-        if len(axis.labels) != len(key_axis.labels):  # such as channels of 4 x 3 beside channels of 12
+        if not axis.is_comparable_with(key_axis):  # such as channels of 4 x 3 beside channels of 12
             continue
         try:
             with comparing(argument, "k"):

@@ -20,7 +20,7 @@ from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.sorted_keys import has_differences
 from ..scoring.masking.tables import SLICE_PIECES
 from ..scoring.masking.visible import resolved
-from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, converted, describe_argument, is_on_gpu
+from ..storage import Argument, Layout, LazyArray, TokenSource, as_array, converted, describe_argument
 from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
@@ -203,27 +203,30 @@ def _uses_batch(node: Node) -> bool:
     return node == "batch"
 
 
-def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = False) -> TokenSource:
-    """Open an array with an element for each pair; ``argument`` is "mask" or "bias".
+def open_pairs(pairs: Argument, inputs: Inputs, *, transposed: bool = False) -> TokenSource:
+    """Open an array with an element for each pair, whose role is "mask" or "bias".
 
     The last two axes of a ``transposed`` array are (keys, queries). A NumPy array with one element for each head is
     broadcast to all keys. Raises ArgumentError or StorageError.
     """
+    if pairs.is_matched:
+        return pairs.tokens()
+    array, argument = pairs.given, pairs.role
     refuse_causal_bias(array, argument, inputs.lengths["query"], inputs.lengths["key"])
     if argument == "bias" and type(array) is not np.ndarray:
         refuse_other_bias(array)
-    if is_on_gpu(array):
-        array = _readable_gpu_array(array, argument, transposed=transposed)
+    if pairs.is_on_gpu:
+        pairs = describe_argument(_readable_gpu_array(array, argument, transposed=transposed), argument)
     if transposed:
-        with closing(describe_argument(array, argument).tokens()) as source:
+        with closing(pairs.tokens()) as source:
             layout = Layout(source.layout.name.translate(str.maketrans("nd", "dn")))
-        array = MatchedArray(array, layout, {})
+        pairs = pairs.matched(layout)
     elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not is_column(array):
         # One element serves all keys. Stored jobs record the shape with all keys, but errors name the user's.
         with closing(describe_argument(np.atleast_1d(array), argument).tokens()) as source:
-            _check_broadcast(source, array, argument, inputs)
-        array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
-    return describe_argument(array, argument).tokens()
+            _check_broadcast(source, pairs, inputs)
+        pairs = describe_argument(np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2])), argument)
+    return pairs.tokens()
 
 
 def is_column(array: np.ndarray) -> bool:
@@ -243,11 +246,12 @@ def _readable_gpu_array(array: Any, argument: str, *, transposed: bool) -> Any:
     return LazyArray(on_gpu.shape, on_gpu.dtype, lambda key: to_host(on_gpu[key]))
 
 
-def _check_broadcast(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> None:
+def _check_broadcast(source: TokenSource, given: Argument, inputs: Inputs) -> None:
+    argument = given.role
     pairs = tuple(inputs.lengths.values())
     if any(length not in (1, full) for length, full in zip(source.shape, pairs, strict=True)):
         check_plain_pairs(source, argument, inputs)
-        remedy = broadcast_advice(source, given, argument, inputs)
+        remedy = broadcast_advice(source, given, inputs)
         given_shape = source.layout.physical_shape(source.shape)
         if source.shape[0] in (1, pairs[0]):  # else its own batch axis is at fault, and is not merged
             pairs = inputs.expected_shape(source, pairs)
@@ -256,12 +260,13 @@ def _check_broadcast(source: TokenSource, given: Any, argument: str, inputs: Inp
         raise ArgumentError(argument, found, f"one that broadcasts to {pairs}", remedy, sentence=sentence)
 
 
-def usable_pairs(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> TokenSource:
+def usable_pairs(source: TokenSource, given: Argument, inputs: Inputs) -> TokenSource:
     """Return the ``source`` of a ``given`` array with elements that kernels read.
 
     Raises ArgumentError unless it broadcasts to all pairs.
     """
-    _check_broadcast(source, given, argument, inputs)
+    _check_broadcast(source, given, inputs)
+    argument = given.role
     dtype = source.dtype
     if argument == "bias":
         compute = np.dtype(compute_dtype(inputs.q.dtype))

@@ -12,15 +12,12 @@ from dataclasses import replace
 from typing import Any
 
 from ..engine import Inputs
-from ..storage import DiskArray, MatchedArray, TokenSource, dataset_in, describe_argument
+from ..storage import Argument, DiskArray, TokenSource, dataset_in
 from ..storage.base.layout import NO_LAYOUT
-from ..storage.grids.patches import cells_of
-from ..storage.kinds.memory import is_plain
 from ..storage.libraries.sliced import is_frame
 from ..storage.metadata.encoding import Fill, was_data_before_0_11
 from ..storage.sources.box_source import DecodedBoxes
 from ..system.earlier_releases import Quirks, misread_job_error
-from .arguments import named_array
 from .request import Request, unfinished_call
 
 
@@ -32,47 +29,45 @@ def refuse_misread_values(request: Request, inputs: Inputs) -> None:
     quirks = Quirks.of_version(record.package)
     if not quirks.is_before_0_11:
         return
-    for name, given in request.arrays.items():
-        array = given.array if isinstance(given, MatchedArray) else given
-        if is_plain(array) or isinstance(array, TokenSource):  # a source stands for the result of an earlier pass
+    for name, array in request.arguments.items():
+        if array.is_plain or isinstance(array.given, TokenSource):  # a source stands for the result of an earlier pass
             continue
         layout = inputs[name].layout if name in inputs.named else None
-        array = named_array(array, name, layout, request.options)
-        fault = misread_values(array, name, quirks)
+        fault = misread_values(array.opened(layout, request.options), name, quirks)
         if fault is not None:
             raise misread_job_error(request.state.call_out or os.fspath(request.out), fault)
 
 
-def misread_values(array: Any, name: str, quirks: Quirks) -> str | None:
+def misread_values(array: Argument, name: str, quirks: Quirks) -> str | None:
     """Say which values of the input ``name`` a release with these ``quirks`` has read wrongly; None if none."""
-    for single in _single_arrays(cells_of(array), name):
-        label = single.stored.label if isinstance(single, DiskArray) else "the array"
-        fault = _fault_in(single, name, quirks)
+    for single in _single_arrays(array.cells):
+        fault = _fault_in(single, quirks)
         if fault is not None:
-            return f"{name}: {label} {fault}"
+            return f"{name}: {single.label} {fault}"
     return None
 
 
-def _single_arrays(array: Any, name: str) -> Iterator[Any]:
+def _single_arrays(array: Argument) -> Iterator[Argument]:
     """Yield ``array``, or each of its files, as it is read today."""
-    if not isinstance(array, DiskArray):
+    if array.stored is None:
         yield array
         return
     for file in array.stored.files:
         if file.ignored_encoding:
-            yield dataset_in(file.path, file.name, layout=NO_LAYOUT, locking=array.locking, argument=name)
+            reopened = dataset_in(file.path, file.name, layout=NO_LAYOUT, locking=array.locking, argument=array.role)
+            yield replace(array, given=reopened)
         elif file.encoding is not None and 0 not in file.shape:
-            yield DiskArray(file, array.locking)
+            yield replace(array, given=DiskArray(file, array.locking))
 
 
-def _fault_in(array: Any, name: str, quirks: Quirks) -> str | None:
-    with closing(describe_argument(array, name).boxes()) as source:
+def _fault_in(array: Argument, quirks: Quirks) -> str | None:
+    with closing(array.boxes()) as source:
         if not isinstance(source, DecodedBoxes):
             return None
         encoding = source.encoding
         if quirks.ignores_encodings and (encoding.is_packed or encoding.number_dtype != encoding.stored_dtype):
             return f"was read as it is stored, and not as {encoding}"
-        ignored_fills = [fill for fill in encoding.fills if _was_ignored(fill, array, quirks)]
+        ignored_fills = [fill for fill in encoding.fills if _was_ignored(fill, array.given, quirks)]
         skipped_check = encoding.checks_booleans or (quirks.ignores_encodings and bool(encoding.limits))
         if not ignored_fills and not skipped_check:
             return None

@@ -19,12 +19,11 @@ import numpy as np
 from ..engine import Inputs
 from ..engine.missing_rows import missing_queries
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, MatchedArray, TokenSource, describe_argument, is_on_gpu
+from ..storage import Argument, DiskArray, Layout, TokenSource, describe_argument, is_on_gpu
 from ..storage.base.chunk_grid import ChunkGrid
 from ..storage.base.layout import Shape4
 from ..storage.boxes.nan_search import has_more_nan
 from ..storage.grids.naming import cell_text, grid_dimensions
-from ..storage.grids.patches import Patches, cells_of
 from ..storage.grids.source import patches_in
 from ..storage.libraries.key_vectors import along_keys, has_key_pieces
 from ..storage.libraries.sliced import SlicedInput, SlicedSource
@@ -33,7 +32,7 @@ from ..storage.sources.converted import DecodedSource
 from ..storage.sources.inputs import MASKS
 from ..storage.sources.stored_array import JOINED
 from ..system.errors import CqsaError
-from .arguments import max_threads, named_array
+from .arguments import max_threads
 from .grids import has_same_cells
 from .options import Options
 from .request import Pass
@@ -54,7 +53,7 @@ class FilledInput(NamedTuple):
     The array may be the name of a file. That is opened again, with the ``options``, only if a result has NaN.
     """
 
-    array: Any
+    array: Argument
     layout: Layout
     names: list[str]
     options: Options
@@ -69,7 +68,7 @@ def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
         for name, source in checked.inputs.named.items():
             if name not in MASKS and _may_spread_nan(checked, name):
                 scratch = source.innermost.scratch
-                inputs.append(FilledInput(request.arrays[name], source.layout, [name], request.options, scratch))
+                inputs.append(FilledInput(request.arguments[name], source.layout, [name], request.options, scratch))
     return inputs
 
 
@@ -78,10 +77,8 @@ def _distinct_arrays(inputs: Iterable[FilledInput]) -> list[FilledInput]:
     distinct: dict[object, FilledInput] = {}
     for filled in inputs:
         [name] = filled.names
-        array = named_array(filled.array, name, filled.layout, filled.options)
-        cells = cells_of(array)
-        key = cells.stored if isinstance(cells, DiskArray) else id(cells)
-        names = distinct.setdefault(key, filled._replace(array=array, names=[])).names
+        array = filled.array.opened(filled.layout, filled.options)
+        names = distinct.setdefault(array.cells.identity, filled._replace(array=array, names=[])).names
         if name not in names:
             names.append(name)
     return list(distinct.values())
@@ -97,10 +94,10 @@ def _may_spread_nan(checked: Pass, name: str) -> bool:
         return _marks_missing_values(source) or (not is_layer and bool(source.innermost.nan_fill))
     if patches.fills_cells:
         return False
-    request = checked.request
-    has_filled_keys = isinstance(request.k, Patches) and request.k.geometry.fill is not None
+    keys = checked.request.argument("k")
+    has_filled_keys = keys.is_patches and keys.given.geometry.fill is not None
     is_cell_values = name == "v" and patches.geometry.is_single_cell
-    if is_cell_values and has_filled_keys and has_same_cells(request.v, request.k):
+    if is_cell_values and has_filled_keys and has_same_cells(checked.request.argument("v"), keys):
         return False  # each missing value belongs to a missing key, which is hidden
     # Any array of floats may have NaN. But a GPU would take longer to search the result than to compute it.
     return _marks_missing_values(source) or (patches.can_have_gaps and not checked.gpus)
@@ -119,9 +116,7 @@ def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], input
             return
         gaps = _gaps(filled)
         if gaps:
-            spoils_patches = any(
-                isinstance(gap.input.array, Patches) and {"q", "k"} & {*gap.input.names} for gap in gaps
-            )
+            spoils_patches = any(gap.input.array.is_patches and {"q", "k"} & {*gap.input.names} for gap in gaps)
             advice = FILL_ADVICE if spoils_patches else MASK_ADVICE
             places = "; ".join(map(str, gaps))
             logger.warning("the result has NaN, and missing values were read as NaN (%s). %s", places, advice)
@@ -158,7 +153,7 @@ class _Gap(NamedTuple):
 def _gaps(inputs: Iterable[FilledInput]) -> list[_Gap]:
     gaps = []
     for filled in _distinct_arrays(inputs):
-        place = _first_missing_cell(filled) if isinstance(filled.array, Patches) else _first_missing(filled)
+        place = _first_missing_cell(filled) if filled.array.is_patches else _first_missing(filled)
         if place is not None:
             gaps.append(_Gap(filled, place))
     return gaps
@@ -192,23 +187,23 @@ def _has_nan(results: Mapping[str, Any], inputs: Inputs, options: Options) -> bo
 
 def _first_missing_cell(filled: FilledInput) -> str | None:
     """Describe the first cell of patches with a missing element; None if there is none."""
-    patches = filled.array
-    label = patches.array.stored.label if isinstance(patches.array, DiskArray) else "the array"
+    patches = filled.array.given
     with closing(patches.source()) as source:
         source.use_scratch(filled.scratch)
         for cells, gaps in source.gap_blocks():
             if gaps.any():
                 token = cells.start + int(gaps.any(axis=1).argmax())
                 cell = cell_text(token, patches.grid, grid_dimensions(patches))
-                return f"{label} has a missing value in the cell {cell}"
+                return f"{filled.array.cells.label} has a missing value in the cell {cell}"
     return None
 
 
 def _first_missing(filled: FilledInput) -> str | None:
     """Describe the first block with a missing value that is found; None if there is none."""
     name = filled.names[0]
-    for label, array, first_key in _arrays_in(filled):
-        with closing(describe_argument(array, name).tokens()) as source:
+    for array, first_key in _arrays_in(filled):
+        label = array.label
+        with closing(array.tokens()) as source:
             source.use_scratch(filled.scratch)
             element = _masked_element(source) or _filled_element(source)
             if element is not None and first_key:
@@ -281,17 +276,15 @@ def _fills_in(block: np.ndarray, encoding: Encoding | None, nan_fill: str) -> It
 class _SearchedArray(NamedTuple):
     """An input, or one of its files. The ``first_key`` is 0 unless it is a later part of a vector of the keys."""
 
-    label: str
-    array: Any
+    array: Argument
     first_key: int = 0
 
 
 def _arrays_in(filled: FilledInput) -> Iterator[_SearchedArray]:
     """Yield the input, or its files that have an encoding or a fill value."""
     array = filled.array
-    if not isinstance(array, DiskArray):
-        matched = array if isinstance(array, MatchedArray) else MatchedArray(array, filled.layout, {})
-        yield _SearchedArray("the array", matched)
+    if array.stored is None:
+        yield _SearchedArray(array.matched(filled.layout))
         return
     stored = array.stored.in_layout(filled.layout)
     parts = map(stored.oriented, stored.parts) if stored.kind == JOINED else [stored]
@@ -300,7 +293,7 @@ def _arrays_in(filled: FilledInput) -> Iterator[_SearchedArray]:
         for file in part.files:
             if 0 not in file.shape and (file.encoding is not None or file.nan_fill):
                 opened = DiskArray(file.in_layout(file.layout), array.locking)
-                yield _SearchedArray(file.label, opened, earlier_keys if file is part else 0)
+                yield _SearchedArray(describe_argument(opened, array.role), earlier_keys if file is part else 0)
         if stored.is_joined_along_keys:
             earlier_keys += stored.part_tokens(part)
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from typing import Any
+from itertools import zip_longest
 
 import numpy as np
 
@@ -22,9 +22,10 @@ from ..scoring.masking.condition import Condition, GivenArray, grid_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance, DotProduct
-from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_array, describe_argument, match_parameters
+from ..storage import Argument, Layout, TokenSource, as_array, describe_argument, match_arrays, match_parameters
 from ..storage.arguments.matching import match_rows, match_transposed_mask
-from ..storage.kinds.memory import is_plain, memory_source
+from ..storage.base.layout import PAIR_INPUTS
+from ..storage.kinds.memory import memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
@@ -64,8 +65,7 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
         if request.scoring_note is not None:
             request.scoring_note.append(Scoring.of(attention, inputs))
     else:
-        arrays = request.arrays | _matched_rows(request)
-        inputs = _promoted(request, _open_sources(request, arrays, stack))
+        inputs = _promoted(request, _open_sources(request, _matched_rows(request), stack))
         attention = Attention(Full(), DotProduct(1.0))
     return request, reduction.checked(inputs), attention
 
@@ -76,25 +76,20 @@ def _promoted(request: Request, inputs: Inputs) -> Inputs:
     return arguments.promoted(inputs, request.reduction)
 
 
-def _array_and_layout(request: Request, spec: Input, given: Any) -> tuple[Any, str | Layout | None]:
-    """Return the array that ``given`` is or names, and its layout. None leaves the layout to the array."""
+def _array_and_layout(request: Request, spec: Input, argument: Argument) -> tuple[Argument, str | Layout | None]:
+    """Return the array that ``argument`` is or names, and its layout. None leaves the layout to the array."""
     layout = request.layout if takes_call_layout(spec) else None
-    array = arguments.named_array(given, spec.name, layout, request.options)
-    if not spec.layouts:
+    array = argument.opened(layout, request.options)
+    if not spec.layouts or array.is_matched:
         return array, layout
-    if isinstance(array, MatchedArray) or (isinstance(array, DiskArray) and not request.needs_matching):
-        return array, array.layout
+    if array.stored is not None and not request.needs_matching:
+        return array, array.given.layout
     return array, _layout_of_rank(request, spec, array)
 
 
-def _layout_of_rank(request: Request, spec: Input, array: Any) -> Layout:
+def _layout_of_rank(request: Request, spec: Input, array: Argument) -> Layout:
     """Return the one of the input's ``layouts`` that has as many axes as ``array``. Raises ArgumentError."""
-    describe_argument(array, spec.name).check_open()
-    if isinstance(array, DiskArray):  # its parts need not fit the layout that it has so far
-        array = array.stored
-    elif not hasattr(array, "shape"):
-        array = as_array(array, spec.name)
-    shape = tuple(array.shape)
+    shape = _shape_of(array)
     by_rank = {len(name): Layout(name) for name in spec.layouts}
     if len(shape) not in by_rank:
         ranks = " or ".join(f"{rank}-D" for rank in by_rank)
@@ -103,7 +98,7 @@ def _layout_of_rank(request: Request, spec: Input, array: Any) -> Layout:
     return by_rank[len(shape)]
 
 
-def _matched_rows(request: Request) -> dict[str, Any]:
+def _matched_rows(request: Request) -> dict[str, Argument]:
     """Return the inputs along the rows and the weights, with their files found, and dimensions and labels matched.
 
     This serves reductions without q and k, such as layers. The result is empty if there is nothing to match.
@@ -112,13 +107,13 @@ def _matched_rows(request: Request) -> dict[str, Any]:
         return {}
     reduction = request.reduction
     specs = [spec for spec in reduction.inputs if not (spec.scalars or spec.made_by)]
-    if all(is_plain(request.argument(spec.name)) for spec in specs):  # no files, no labels
+    if all(request.argument(spec.name).is_plain for spec in specs):  # no files, no labels
         return {}
     arrays = {}
     layouts = {}
     for spec in specs:
         if spec.along == ROWS or spec.features:  # ``features`` names the axes of a weight
-            array, layout = _array_and_layout(request, spec, request.arrays.get(spec.name))
+            array, layout = _array_and_layout(request, spec, request.argument(spec.name))
             arrays[spec.name] = array
             layouts[spec.name] = layout
     if not arrays:
@@ -140,23 +135,29 @@ def _matched_row_axes(reduction: Reduction) -> str:
     return axes
 
 
-def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack) -> Inputs:
-    """Open the inputs that the reduction lists."""
+def _shape_of(array: Argument) -> tuple[int, ...]:
+    if array.stored is not None:  # its parts need not fit the layout that it has so far
+        return array.stored.shape
+    return tuple(array.given.shape if hasattr(array.given, "shape") else as_array(array.given, array.role).shape)
+
+
+def _open_sources(request: Request, matched: Mapping[str, Argument], stack: ExitStack) -> Inputs:
+    """Open the inputs that the reduction lists. Those that are ``matched`` replace the arguments of the request."""
     sources: dict[str, TokenSource] = {}
     for spec in request.reduction.inputs:
         name = spec.name
-        array = arrays.get(name)
-        if is_plain(array) and takes_call_layout(spec):
-            sources[name] = memory_source(as_array(array, name), name, request.layout)
-        elif type(array) is Pending:
-            sources[name] = array
+        array = matched.get(name) or request.argument(name)
+        if array.is_plain and takes_call_layout(spec):
+            sources[name] = memory_source(as_array(array.given, name), name, request.layout)
+        elif type(array.given) is Pending:
+            sources[name] = array.given
         else:
             array, layout = _array_and_layout(request, spec, array)
-            if spec.scalars and not isinstance(array, MatchedArray):
-                rank = array.ndim if isinstance(array, DiskArray) else len(np.shape(array))
+            if spec.scalars and not array.is_matched:
+                rank = len(np.shape(array.given) if array.stored is None else array.stored.shape)
                 if 1 <= rank <= 3:  # its last axis has the tokens
-                    array = MatchedArray(array, Layout("bhn"[-rank:]), {})
-            source = _opened_for(request, describe_argument(array, name).tokens(layout), stack)
+                    array = array.matched(Layout("bhn"[-rank:]))
+            source = _opened_for(request, array.tokens(layout), stack)
             sources[name] = _shared(source, sources.values())
     inputs = Inputs(request.batch_axes, request.given_shapes, **sources)
     check_patches(request, inputs)
@@ -188,14 +189,11 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     stored = request.attention
 
     # Find the files of the arrays, and match their dimensions and labels. Those of the mask follow in ``_open_pairs``.
-    given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
-    if request.bias is not None:
-        refuse_column_from_patches(request.bias, "bias")
-        given["bias"] = column_as_begun(request.bias, "bias", request)
-    given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
-    matched = given
-    if request.needs_matching:
-        matched = arguments.matched_arguments(given, request.layout, request.options)
+    like_result = [spec.name for spec in reduction.inputs if spec.like_result]
+    given = {name: request.argument(name) for name in ("q", "k", "v", "mask", "bias", *like_result)}
+    if "bias" in request.arguments:
+        given["bias"] = _pair_argument(given["bias"], "bias", request)
+    matched = _matched(given, request) if request.needs_matching else given
     request = with_matched_parameters(request)
     if matched is not given:  # only then can labels have put an input into another order
         positions = _result_positions(request, matched)
@@ -203,7 +201,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
             request = request.with_state(result_positions=positions)
 
     # Open them, and check their shapes.
-    unpromoted = _open_sources(request, {**request.others, **matched}, stack)
+    unpromoted = _open_sources(request, matched, stack)
     # Linear attention is the one without compiled kernels.
     max_dim = arguments.MAX_HEAD_DIM if Compiled.of(reduction).cpu_kernels else arguments.MAX_LINEAR_DIM
     check_shapes(request, unpromoted, max_dim)
@@ -214,7 +212,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     if score.formula is not None:
         check_table_labels(request, score.formula, "score")
     has_large_numbers = score.formula is not None and needs_float64(score.formula, inputs.lengths)
-    is_masked = request.mask is not None or request.bias is not None or presence_of_keys(request, inputs) is not None
+    is_masked = request.has_mask_or_bias or presence_of_keys(request, inputs) is not None
     if has_large_numbers or Scored.of(reduction).needs_float64(inputs, score, is_masked=is_masked):
         request, inputs = _in_float64(request, unpromoted, inputs)
     if type(score) is Distance and inputs.q.dtype == np.float64:
@@ -233,10 +231,25 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     if stored:
         return request, inputs, stored
     if request.needs_matching and matched is not given:
-        check_grid_labels(request.arrays, mask)
+        check_grid_labels(request.arguments, mask)
         check_channel_labels(matched, inputs)
     distance_bias = scores.checked_bias(request.distance_bias, heads=inputs.q.shape[1])
     return request, inputs, Attention(mask, score, distance_bias)
+
+
+def _pair_argument(array: Argument, name: str, request: Request) -> Argument:
+    """Return the mask or bias array that is the input ``name``, in the shape that its job has recorded."""
+    refuse_column_from_patches(array)
+    return column_as_begun(array, name, request)
+
+
+def _matched(given: dict[str, Argument], request: Request) -> dict[str, Argument]:
+    """Return q, k, v, mask and bias with their files found, and their dimensions and labels matched."""
+    if all(array.given is None or array.is_plain for array in given.values()):
+        return given
+    layouts = dict.fromkeys(given.keys() - PAIR_INPUTS, request.layout)
+    arrays = {name: array.opened(layouts.get(name), request.options) for name, array in given.items()}
+    return match_arrays(arrays, request.layout)
 
 
 def with_matched_parameters(request: Request) -> Request:
@@ -245,58 +258,54 @@ def with_matched_parameters(request: Request) -> Request:
         return request
     if not (recipe_of(request.mask) or recipe_of(request.score) or recipe_of(request.distance_bias)):
         return request
-    q, k, v = (arguments.named_array(request.argument(name), name, request.layout, request.options) for name in "qkv")
-    mask = match_parameters(request.mask, q, k, v, request.layout)
-    score = match_parameters(request.score, q, k, v, request.layout)
-    distance_bias = match_parameters(request.distance_bias, q, k, v, request.layout)
+    inputs = request.opened_qkv()
+    mask = match_parameters(request.mask, inputs, request.layout)
+    score = match_parameters(request.score, inputs, request.layout)
+    distance_bias = match_parameters(request.distance_bias, inputs, request.layout)
     return replace(request, mask=mask, score=score, distance_bias=distance_bias)
 
 
 def _open_pairs(
-    request: Request, inputs: Inputs, given: dict[str, Any], matched_bias: Any, stack: ExitStack
+    request: Request, inputs: Inputs, given: dict[str, Argument], matched_bias: Argument, stack: ExitStack
 ) -> tuple[Request, Inputs, Mask]:
     """Open the arrays of the bias and the mask. Return the request and inputs with them, and the resolved mask.
 
     ``given`` are the arguments before matching. Each array of the mask is matched to them separately.
     """
-    options = request.options
     stored = request.attention
 
-    def open_array(array: Any, name: str, transposed: bool = False) -> TokenSource:
-        if stored is not None and isinstance(array, DiskArray):
+    def open_array(array: Argument, transposed: bool = False) -> TokenSource:
+        if stored is not None and array.stored is not None and not array.is_matched:
             # Keep the axes that the record has given it. By default, a vector would lie along the keys.
-            array = MatchedArray(array, array.layout, {})
-        source = masks.open_pairs(array, name, inputs, transposed=transposed)
-        source = masks.usable_pairs(_opened_for(request, source, stack), array, name, inputs)
+            array = array.matched(array.given.layout)
+        source = masks.open_pairs(array, inputs, transposed=transposed)
+        source = masks.usable_pairs(_opened_for(request, source, stack), array, inputs)
         if not transposed:
-            refuse_result_as_column(request, array, source, name, inputs)
+            refuse_result_as_column(request, array, source, inputs)
         return source
 
     def open_mask_array(name: str, part: GivenArray) -> TokenSource:
-        refuse_column_from_patches(part.array, "mask")
-        array = column_as_begun(part.array, name, request)
-        if part.is_transposed:
-            array = arguments.named_array(array, "mask", None, options)
-            q, k, v = (arguments.named_array(given[side], side, request.layout, options) for side in "qkv")
-            reordered = match_transposed_mask(array, q, k, v, request.layout)
-            return open_array(array, "mask", transposed=True) if reordered is None else open_array(reordered, "mask")
-        matched = arguments.matched_arguments(given | {"mask": array}, request.layout, options)
-        return open_array(matched["mask"], "mask")
+        array = _pair_argument(describe_argument(part.array, "mask"), name, request)
+        if not part.is_transposed:
+            return open_array(_matched(given | {"mask": array}, request)["mask"])
+        array = array.opened(None, request.options)
+        reordered = match_transposed_mask(array, request.opened_qkv(), request.layout)
+        return open_array(array, transposed=True) if reordered is None else open_array(reordered)
 
     mask = masks.checked_mask(request.mask)
     if callable(request.mask):  # later steps need not call the user's function again
         request = replace(request, mask=mask)
     if isinstance(mask, Condition):
         check_table_labels(request, mask.node, "mask")
-    bias = None if given["bias"] is None else open_array(matched_bias, "bias")
+    bias = open_array(matched_bias) if "bias" in request.arguments else None
     check_windows(mask, inputs)
     if stored is not None:  # a resumed job has its mask already, and needs only the arrays
         masks.check_sizes(stored.mask, inputs)
-        mask_sources = tuple(open_array(array, "mask") for array in request.mask_arrays)
+        mask_sources = tuple(open_array(array) for name, array in request.arguments.items() if name in MASKS)
         return request, inputs.updated(bias=bias).with_masks(mask_sources), stored.mask
 
     if bias is not None and bias.dtype == np.bool_:  # a boolean bias is a mask
-        mask = mask & request.bias
+        mask = mask & request.arguments["bias"].given
         bias = None
     presence = presence_of_keys(request, inputs)
     if presence is not None:  # it comes last, so that the user's arrays keep their numbers
@@ -320,12 +329,12 @@ def _open_pairs(
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
     elif request.mask is not None:
         resolved = condition_of_earlier_call(request, resolved, inputs)
-    if mask_parts or request.mask_arrays:  # list the mask's arrays among the inputs of the request
-        request = replace(request, mask_arrays=tuple(part.array for part in mask_parts))
+    if mask_parts or MASKS[0] in request.arguments:  # list the mask's arrays among the inputs of the request
+        request = request.with_arrays(dict(zip_longest(MASKS, (part.array for part in mask_parts))))
     return request, inputs, resolved
 
 
-def _result_positions(request: Request, matched: Mapping[str, Any]) -> dict[tuple[str, str], np.ndarray]:
+def _result_positions(request: Request, matched: Mapping[str, Argument]) -> dict[tuple[str, str], np.ndarray]:
     """Return ``CallState.result_positions``: how to reorder outputs whose inputs are read in another order.
 
     Raises ArgumentError if the outputs go to a file, which is written in order.
@@ -335,7 +344,7 @@ def _result_positions(request: Request, matched: Mapping[str, Any]) -> dict[tupl
         row_input, feature_input = request.reduction.labelled_like(output)
         for name, axes in ((row_input, "bhn"), (feature_input, "d")):
             array = matched.get(name)
-            if isinstance(array, MatchedArray):
+            if array is not None and array.positions:
                 positions |= {(output, axis): order for axis, order in array.positions.items() if axis in axes}
             if positions and isinstance(request.out, (str, os.PathLike)):
                 found = "labels in another order than the other inputs"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any, NamedTuple
 
-from ..storage import DiskArray, Output, unconverted, zarr_output
+from ..storage import Output, unconverted, zarr_output
 from ..storage.arguments.coordinates import coordinates_of
 from ..storage.base.output_names import RESERVED_NAMES, is_storable_name
 from ..storage.coordinates.joining import are_equal
@@ -156,8 +156,7 @@ def _donors(job: Job, outputs: Sequence[Output]) -> list[_Donor]:
             labeller = None
             for name in axis.inputs:
                 array = arrays[name]
-                key = array.stored if isinstance(array, DiskArray) else id(array)
-                donor = donors.setdefault(key, _Donor(name, array))
+                donor = donors.setdefault(array.identity, _Donor(name, array.given))
                 labeller = labeller or donor.name
                 if donor.labellers.get(axis.name) == donor.name:  # it labels this axis of an earlier output
                     continue

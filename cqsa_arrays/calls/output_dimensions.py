@@ -10,13 +10,11 @@ from typing import Any, NamedTuple
 
 from ..planner.protocols import Reshaping
 from ..planner.reduction import Reduction
-from ..storage import DiskArray, Layout, Output, describe_argument, unconverted, zarr_output
+from ..storage import Argument, Layout, Output, unconverted, zarr_output
 from ..storage.arguments.dimensions import data_array
 from ..storage.base.output_names import is_storable_name
-from ..storage.grids.patches import cells_of
 from ..storage.grids.source import patches_in
 from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
-from .arguments import named_array
 from .grids import axis_origins
 from .request import Job, Pass
 
@@ -62,22 +60,18 @@ def file_outputs(job: Job) -> tuple[Output, ...]:
     return tuple(replace(output, dimensions=dimensions[output.name]) for output in outputs)
 
 
-def labelling_arrays(job: Pass, outputs: Sequence[Output]) -> dict[str, Any]:
+def labelling_arrays(job: Pass, outputs: Sequence[Output]) -> dict[str, Argument]:
     """Return the inputs that give ``outputs`` their dimensions and labels, by name, as they are read."""
     request = job.request
     names = {name for output in outputs for name in request.reduction.labelled_like(output.name) if name}
-    arrays = {}
-    for name in sorted(names):
-        array = named_array(request.arrays.get(name), name, request.layout, request.options)
-        arrays[name] = array.in_layout(job.inputs[name].layout) if isinstance(array, DiskArray) else cells_of(array)
-    return arrays
+    return {name: request.opened(name).joined_in(job.inputs[name].layout).cells for name in sorted(names)}
 
 
-def output_axes(job: Pass, outputs: Sequence[Output], arrays: Mapping[str, Any]) -> dict[str, list[OutputAxis]]:
+def output_axes(job: Pass, outputs: Sequence[Output], arrays: Mapping[str, Argument]) -> dict[str, list[OutputAxis]]:
     """Return the axes of each output by its name, from the ``labelling_arrays``. Returned outputs come first."""
     dimensions_by_input = {}
     for name, array in arrays.items():
-        dimensions = describe_argument(array).own_dimensions or ()
+        dimensions = array.own_dimensions or ()
         is_ambiguous = len(set(dimensions)) < len(dimensions)
         dimensions_by_input[name] = () if is_ambiguous else dimensions
     by_name = {output.name: output for output in outputs}
@@ -104,14 +98,14 @@ def _grid_axes_of(job: Pass, output: Output, dimensions_by_input: Mapping[str, S
 
 def with_grid_labels(array: Any, checked: Pass, output: Output) -> Any:
     """Return a result with a grid as a DataArray if its rows are the patches of one; otherwise unchanged."""
-    if describe_argument(cells_of(checked.request.row_array)).coordinates is None:
+    if checked.request.row_argument.cells.coordinates is None:
         return array
     arrays = labelling_arrays(checked, [output])
     axes = output_axes(checked, [output], arrays)[output.name]
     dimensions = [axis.name for axis in axes]
     coordinates: dict[Any, Any] = {}
     for name, owner in arrays.items():
-        owned = describe_argument(owner, name).coordinates or {}
+        owned = owner.coordinates or {}
         kept = {axis.name for axis in axes if name in axis.inputs}
         for key, coordinate in owned.items():
             is_kept_scalar = name in axes[0].inputs and key not in dimensions

@@ -7,15 +7,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from ..planner.groups import WHOLE
 from ..planner.reduction import Input
+from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, GivenArray
 from ..scoring.recipes import nested_operands, recipe_of
-from ..storage import DiskArray, MatchedArray, dataset, describe_argument
-from ..storage.grids.patches import Patches
-from ..storage.kinds.memory import is_plain
+from ..storage import Argument, dataset, describe_argument
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
@@ -38,51 +35,54 @@ def with_parts_opened(request: Request) -> Request:
 
 def _with_inputs_opened(request: Request) -> Request:
     """Do that for the inputs that the reduction lists."""
-    given = request.arrays
-    if all(map(_cannot_have_parts, given.values())):
+    if all(array.is_plain or array.is_matched for array in request.arguments.values()):
         return request
     arrays: dict[str, Any] = {}
     row_arrays = []
     opened: dict[object, Any] = {}  # q, k and v are often the same
     for spec in request.reduction.all_inputs:
-        array = given.get(spec.name)
+        array = request.argument(spec.name)
         layout = request.layout if takes_call_layout(spec) else None
-        key = (os.fspath(array) if isinstance(array, (str, os.PathLike)) else id(array)), layout
-        if key not in opened:
-            opened[key] = _opened(array, spec.name, layout, request)
-        array = opened[key]
+        key = (os.fspath(array.given) if array.is_name else id(array.given)), layout
+        if not array.is_matched:
+            if key not in opened:
+                opened[key] = _opened(array, layout, request)
+            array = describe_argument(opened[key], spec.name)
         if takes_call_layout(spec):
             row_arrays.append(array)
-        has_parts = isinstance(array, DiskArray) and array.stored.has_parts
-        if has_parts and spec.along == WHOLE:
+        if array.stored is None or not array.stored.has_parts or array.is_matched:
+            continue
+        if spec.along == WHOLE:
             refuse_parts(array.stored, spec.name)
-        if has_parts:
-            arrays[spec.name] = array
-    if request.k is None and request.layout is None:
+        arrays[spec.name] = array
+    if "k" not in request.arguments and request.layout is None:
         request = with_shared_layout(request, row_arrays)
-    for name, array in given.items():
-        if isinstance(array, Patches) and isinstance(array.array, DiskArray) and array.array.stored.has_parts:
-            parts = _opened(array.array, name, None, request)
-            if parts is not array.array:
-                arrays[name] = array.with_array(parts)
+    for name, array in request.arguments.items():
+        cells = array.cells
+        if array.is_patches and cells.stored is not None and cells.stored.has_parts:
+            parts = _opened(cells, None, request)
+            if parts is not cells.given:
+                arrays[name] = array.given.with_array(parts)
     return request.with_arrays(arrays) if arrays else request
 
 
 def _with_pairs_opened(request: Request) -> Request:
     """Open the patterns of the bias and the mask."""
-    if request.k is None:  # the bias of a layer belongs to no keys
+    if not request.has_mask_or_bias or "k" not in request.arguments:  # the bias of a layer belongs to no keys
         return request
-    if _is_joined(request.bias):
-        request = replace(request, bias=_opened(request.bias, "bias", None, request))
+    bias = request.argument("bias")
+    if _is_joined(bias):
+        request = request.with_arrays({"bias": _opened(bias, None, request)})
     mask = request.mask
-    arrays = [mask]
+    arrays = [] if isinstance(mask, Mask) else [mask]
     if isinstance(mask, Condition):
         arrays = [part.array for part in mask.arrays if isinstance(part, GivenArray)]
-    if not any(map(_is_joined, arrays)):
+    if not any(map(_is_joined, map(describe_argument, arrays))):
         return request
 
     def opened(array: Any) -> Any:
-        return _opened(array, "mask", None, request) if _is_joined(array) else array
+        argument = describe_argument(array, "mask")
+        return _opened(argument, None, request) if _is_joined(argument) else array
 
     return replace(request, mask=_with_arrays_and_labels(mask, opened))
 
@@ -105,35 +105,32 @@ def _with_arrays_and_labels(mask: Any, change: Callable[[Any], Any]) -> Any:
     return rebuilt[id(mask)]
 
 
-def _is_joined(array: Any) -> bool:
+def _is_joined(array: Argument) -> bool:
     """Whether ``array`` is a pattern, or the open parts of a pattern or a list."""
-    if isinstance(array, (str, os.PathLike)):
-        reference = os.fspath(array)
+    if array.is_name:
+        reference = os.fspath(array.given)
         return isinstance(reference, str) and is_pattern(split_reference(reference)[0])
-    return isinstance(array, DiskArray) and array.stored.kind == JOINED
+    return array.stored is not None and array.stored.kind == JOINED
 
 
-def _cannot_have_parts(array: Any) -> bool:
-    return type(array) in (np.ndarray, MatchedArray) or is_plain(array)
-
-
-def _opened(array: Any, argument: str, layout: str | None, request: Request) -> Any:
-    """Return the DiskArray that ``array`` names, or that has its sources. Otherwise return ``array``."""
+def _opened(argument: Argument, layout: str | None, request: Request) -> Any:
+    """Return the DiskArray that ``argument`` names, or that has its sources. Otherwise return what was given."""
+    array = argument.given
     options = request.options
     output = os.fspath(request.out) if isinstance(request.out, (str, os.PathLike)) else None
-    if isinstance(array, DiskArray):
-        array = Opener(argument=argument, output=output).without_output(array)
+    if argument.stored is not None:
+        array = Opener(argument=argument.role, output=output).without_output(array)
         return array if layout is None else array.with_given_layout()
-    virtual = describe_argument(array, argument).as_parts(layout, follow_links=options.follow_links)
+    virtual = argument.as_parts(layout, follow_links=options.follow_links)
     if virtual is not None:
         return virtual
-    if not isinstance(array, (str, os.PathLike)) or not isinstance(os.fspath(array), str):
+    if not argument.is_name or not isinstance(os.fspath(array), str):
         return array
     reference = os.fspath(array)
     try:
         return dataset(
-            reference, layout=layout, locking=options.locking, argument=argument, follow_links=options.follow_links,
-            output=output,
+            reference, layout=layout, locking=options.locking, argument=argument.role,
+            follow_links=options.follow_links, output=output,
         )  # fmt: skip
     except CqsaError:
         path, _ = split_reference(reference)

@@ -12,7 +12,6 @@ from ..durable.records.call_record import pass_path
 from ..kernels.cuda.failures import warn_of_substitute
 from ..planner.protocols import Fusing, StateOutputs
 from ..planner.reduction import Reduction
-from ..storage import is_on_gpu
 from ..storage.base.output_names import PASSES_SUFFIX
 from ..storage.writing.cache_space import clear_caches
 from ..storage.writing.target_sink import writer_bytes
@@ -54,14 +53,14 @@ def check_call(
 def _may_fuse(request: Request) -> bool:
     """Whether the call allows a fused reduction; see ``Fusing.column_outputs``."""
     options = request.options
-    return not options.durable and options.lanes == 1 and not is_on_gpu(request.row_array)
+    return not options.durable and options.lanes == 1 and not request.row_argument.is_on_gpu
 
 
 def reductions_of(reduction: Reduction, request: Request) -> list[Reduction]:
     """Return the passes that make the inputs which the caller has not given, in order, and then ``reduction``."""
     reductions: list[Reduction] = []
     for needed in reduction.inputs:
-        if needed.made_by is not None and request.argument(needed.name) is None:
+        if needed.made_by is not None and needed.name not in request.arguments:
             reductions += [earlier for earlier in reductions_of(needed.made_by, request) if earlier not in reductions]
     return [*reductions, reduction]
 
@@ -159,8 +158,7 @@ def _request_of(request: Request, reduction: Reduction, earlier: _EarlierResults
     else:
         state = replace(state, is_earlier_pass=True, call_out=out if isinstance(out, str) else None)
         out = None
-    others = {**request.others, **earlier.pending}
-    return replace(request, reduction=reduction, others=others, dtype=dtype, out=out, state=state)
+    return replace(request, reduction=reduction, dtype=dtype, out=out, state=state).with_arrays(earlier.pending)
 
 
 def _computed_targets(request: Request, targets: Sequence[Any]) -> tuple[Any, ...] | None:

@@ -189,8 +189,9 @@ def may_leave_gpu(request: Request, first: Pass) -> bool:
         return False
     if request.options.durable and not request.options.restart and unfinished_passes(request.out):
         return False
-    arrays = (*request.arrays.values(), *given_arrays(request.out))
-    return not any(map(is_on_gpu, arrays)) and arguments.gpu_of_arrays(first.inputs, None) is None
+    if request.has_gpu_argument or any(map(is_on_gpu, given_arrays(request.out))):
+        return False
+    return arguments.gpu_of_arrays(first.inputs, None) is None
 
 
 @lru_cache(maxsize=1)

@@ -18,7 +18,6 @@ from ..planner import Plan, Problem
 from ..planner.protocols import OnGpu, Scored
 from ..storage import Check, check_name, never_stop, target_of
 from ..storage.grids.gather import load_gather_loops
-from ..storage.grids.patches import Patches
 from ..storage.grids.source import copy_lazy_arrays, share_decoded_chunks
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
@@ -79,7 +78,7 @@ def checked_request(request: Request) -> Request:
         if not request.options.restart:
             require_hdf5_name(request.out)
         check_name(request.out)
-    elif request.out is not None and isinstance(request.row_array, Patches):
+    elif request.out is not None and request.row_argument.is_patches:
         request = replace(request, out=with_disk_targets(request.out, of_grid=True))
     elif request.out is not None and type(request.out) is not np.ndarray:
         out = with_disk_targets(request.out)

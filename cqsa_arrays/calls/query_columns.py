@@ -5,7 +5,6 @@ Only a call with as many queries as keys is in doubt: otherwise the shape tells 
 
 from __future__ import annotations
 
-import os
 from typing import Any, NoReturn
 
 import numpy as np
@@ -13,7 +12,7 @@ import numpy as np
 from ..planner import MASKS
 from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full
-from ..storage import TokenSource, describe_argument, is_on_gpu
+from ..storage import Argument, TokenSource, describe_argument
 from ..storage.grids.source import patches_in
 from ..storage.sources.inputs import Inputs
 from ..system.errors import ArgumentError
@@ -29,21 +28,22 @@ def refuse_query_columns(call: Request, checked: Pass) -> None:
     if call.state.is_earlier_pass or not _is_square(checked.inputs):  # ``verify`` repeats such a pass as a call
         return
     # A bias of booleans is a mask, and is not among the inputs.
-    if call.bias is not None and ("bias" not in checked.inputs.named or _bias_cancels(call)):
+    if "bias" in call.arguments and ("bias" not in checked.inputs.named or _bias_cancels(call)):
         _check_bias(checked)
     if patches_in(checked.inputs.q) is None:  # a column is the usual way to leave out cells of a grid
         _check_mask(checked)
 
 
-def refuse_result_as_column(request: Request, array: Any, source: TokenSource, argument: str, inputs: Inputs) -> None:
+def refuse_result_as_column(request: Request, array: Argument, source: TokenSource, inputs: Inputs) -> None:
     """Raise ArgumentError for a stored result with one element for each token, which is read as a column.
 
     Its shape does not say whether these are queries or keys. ``array`` has been matched by its dimensions, if possible.
     """
     if "d" in source.layout.name or not _is_square(inputs):
         return
-    if not describe_argument(array).may_state_layout:
+    if array.is_matched or not array.may_state_layout:
         return
+    argument = array.role
     is_vector = source.layout.name == "n"  # any other vector applies to the keys
     if argument == "bias" and source.dtype != np.bool_:
         may_mean_queries = not _bias_cancels(request)
@@ -71,19 +71,19 @@ def _bias_cancels(request: Request) -> bool:
 
     Gradients change if the caller gives the statistics of their forward pass.
     """
-    given = [name for name, array in request.others.items() if type(array) is not Pending]
+    given = [name for name, array in request.arrays.items() if type(array) is not Pending]
     return _SCORE_RESULTS.isdisjoint((*request.reduction.returns, *given))
 
 
 def _check_bias(checked: Pass) -> None:
-    bias = checked.request.bias
+    bias = checked.request.argument("bias")
     shape = _column_shape(checked, bias)
     if shape[-2:] == (checked.inputs.lengths["query"], 1):
-        array = _as_array_code("bias", bias)
+        array = _as_array_code(bias)
         tokens = shape[-2]
         leading_axes = tokens if len(shape) == 2 else f"*{array}.shape[:-1]"  # several batch axes have been merged
         for_queries = f"np.broadcast_to({array}, ({leading_axes}, {tokens}))"
-        _refuse_column(checked.request, "bias", bias, for_queries)
+        _refuse_column(checked.request, bias, for_queries)
 
 
 def _check_mask(checked: Pass) -> None:
@@ -93,13 +93,14 @@ def _check_mask(checked: Pass) -> None:
     [given] = mask.arrays
     tokens = checked.inputs.lengths["query"]
     is_whole_mask = mask.node == ("array", given) and mask.intervals == Full() and not given.is_transposed
-    if is_whole_mask and _column_shape(checked, given.array) == (tokens, 1):
-        array = _as_array_code("mask", given.array)
-        _refuse_column(checked.request, "mask", given.array, f"{array}.reshape(1, {tokens}, 1)")
+    array = describe_argument(given.array, "mask")
+    if is_whole_mask and _column_shape(checked, array) == (tokens, 1):
+        _refuse_column(checked.request, array, f"{_as_array_code(array)}.reshape(1, {tokens}, 1)")
 
 
-def _column_shape(checked: Pass, given: Any) -> tuple[int, ...]:
-    """Return the shape of a ``given`` mask or bias. It may be () if that is no column."""
+def _column_shape(checked: Pass, array: Argument) -> tuple[int, ...]:
+    """Return the shape of a mask or bias. It may be () if that is no column."""
+    given = array.given
     if type(given) is np.ndarray:  # a job of an earlier release has broadcast its source to all keys
         return given.shape
     source = _source_of(checked, given)
@@ -117,26 +118,27 @@ def _source_of(checked: Pass, given: Any) -> TokenSource | None:
     return None
 
 
-def _as_array_code(argument: str, given: Any) -> str:
-    """Return the code that turns the ``given`` argument into an array that can be indexed as in NumPy."""
-    if isinstance(given, (str, os.PathLike)):
-        return f"cqsa.open({argument})[...]"
-    if isinstance(given, np.ndarray) or is_on_gpu(given):
-        return argument
-    return f"np.asarray({argument})"
+def _as_array_code(array: Argument) -> str:
+    """Return the code that turns an argument into an array that can be indexed as in NumPy."""
+    if array.is_name:
+        return f"cqsa.open({array.role})[...]"
+    if isinstance(array.given, np.ndarray) or array.is_on_gpu:
+        return array.role
+    return f"np.asarray({array.role})"
 
 
-def _refuse_column(request: Request, argument: str, given: Any, for_queries: str) -> None:
+def _refuse_column(request: Request, column: Argument, for_queries: str) -> None:
     """Raise ArgumentError, unless a job has begun with the column, or the name of its dimension is that of q."""
-    if _is_named_like_queries(request, given) or not is_new(request):
+    if _is_named_like_queries(request, column) or not is_new(request):
         return
     sentence = "it is a column, so it would apply to the queries, and treat all keys alike"
-    for_keys = f"{_as_array_code(argument, given)}[..., None, :, 0]"
-    _refuse(argument, sentence, for_keys, for_queries, is_in_file=isinstance(given, (str, os.PathLike)))
+    for_keys = f"{_as_array_code(column)}[..., None, :, 0]"
+    _refuse(column.role, sentence, for_keys, for_queries, is_in_file=column.is_name)
 
 
-def _is_named_like_queries(request: Request, given: Any) -> bool:
-    names, query_names, key_names = (describe_argument(array).dimensions for array in (given, request.q, request.k))
+def _is_named_like_queries(request: Request, column: Argument) -> bool:
+    names = column.dimensions
+    query_names, key_names = (request.argument(name).dimensions for name in "qk")
     if not (names and query_names and key_names):
         return False
     return any(name in query_names and name not in key_names for name in names)

@@ -16,20 +16,21 @@ from ..durable import JobFolder, JobRecord
 from ..durable.opening import read_job
 from ..durable.records.call_record import PassesRecord, unfinished_passes
 from ..engine import Inputs
-from ..planner import INPUTS, MASKS, Plan
+from ..planner import MASKS, Plan
 from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..skipping.values import Values
 from ..storage import (
-    DiskArray,
+    Argument,
     HostSource,
     Locking,
     Output,
     TokenSource,
+    describe_argument,
     target_of,
 )
-from ..storage.sources.inputs import NamedShapes
+from ..storage.sources.inputs import PAIRS, NamedShapes
 from ..system.devices import Gpu
 from .options import DEFAULTS, Options
 
@@ -92,26 +93,35 @@ class Scoring(NamedTuple):
         return cls(attention, "bias" in inputs.named, math.prod(inputs.k.shape))
 
 
+# Errors name the first argument at fault, so all requests list theirs in one order. Other inputs come before the bias.
+_RANKS = {"q": -3, "k": -2, "v": -1} | {name: number for number, name in enumerate(PAIRS, 1)}
+
+
+def describe_arguments(**arrays: Any) -> dict[str, Argument]:
+    """Return the record of each of the ``arrays`` that is not None."""
+    return {
+        name: describe_argument(array, "mask" if name in MASKS else name)
+        for name, array in arrays.items()
+        if array is not None
+    }
+
+
 # A request is never changed. It is not frozen, because making a frozen one would take a tenth of a small call.
 @dataclass(slots=True, kw_only=True)
 class Request:
     """The arguments of a call, unchecked, and its ``state``."""
 
     reduction: Reduction = field(default_factory=lambda: Reduction.from_dict({}))  # attention
-    q: Any = None
-    k: Any = None
-    v: Any = None
-    others: Mapping[str, Any] = field(default_factory=dict)  # further inputs of the reduction
+    # The arrays that are given, by the names of their inputs. Those of the mask join them once the inputs are open.
+    arguments: Mapping[str, Argument] = field(default_factory=dict)
     causal: bool = False
     mask: Any = None
     scale: ArrayLike | None = None
     softcap: float | None = None
     score: Any = None
-    bias: Any = None  # only the array: a bias by distance moves to the next field
-    distance_bias: DistanceBias | None = None
+    distance_bias: DistanceBias | None = None  # it is taken from the argument "bias", which keeps only an array
     # A stored attention replaces the mask and score arguments above, except for a bias array.
     attention: Attention | None = None
-    mask_arrays: tuple[Any, ...] = ()  # the arrays that the mask reads
     layout: str | None = None
     memory: float | str | None = None
     device: str | Sequence[str] = "auto"
@@ -132,34 +142,50 @@ class Request:
     state: CallState = NO_STATE
 
     def __post_init__(self) -> None:
-        if isinstance(self.bias, DistanceBias):
-            self.distance_bias = self.bias
-            self.bias = None
-        elif isinstance(self.bias, BiasSum):
-            self.distance_bias = self.bias.by_distance
-            self.bias = self.bias.array
+        bias = self.arguments["bias"].given if "bias" in self.arguments else None
+        if isinstance(bias, DistanceBias):
+            self.distance_bias = bias
+            self.arguments = self._arguments_with({"bias": None})
+        elif isinstance(bias, BiasSum):
+            self.distance_bias = bias.by_distance
+            self.arguments = self._arguments_with({"bias": bias.array})
 
     def with_state(self, **changes: Any) -> Request:
         """Return the request with these fields of its ``state``."""
         return replace(self, state=replace(self.state, **changes))
 
-    def argument(self, name: str) -> Any:
-        """Return the argument that is the input ``name``, if there is one."""
-        return getattr(self, name) if name in INPUTS else self.others.get(name)
+    def argument(self, name: str) -> Argument:
+        """Return the argument that is the input ``name``. If there is none, its record has None as ``given``."""
+        return self.arguments.get(name) or Argument(None, name)
+
+    def opened(self, name: str) -> Argument:
+        """Return that ``argument``, or the array that it names. Raises ArgumentError or StorageError."""
+        return self.argument(name).opened(self.layout, self.options)
+
+    def opened_qkv(self) -> dict[str, Argument]:
+        return {name: self.opened(name) for name in "qkv"}
 
     @property
     def arrays(self) -> dict[str, Any]:
-        """The arguments that are inputs, by name. Those of the mask are known once the inputs are open."""
-        given = {"q": self.q, "k": self.k, "v": self.v, **self.others, "bias": self.bias}
-        given |= dict(zip(MASKS, self.mask_arrays, strict=False))
-        return {name: array for name, array in given.items() if array is not None}
+        """The arguments as they were given."""
+        return {name: argument.given for name, argument in self.arguments.items()}
 
     def with_arrays(self, arrays: Mapping[str, Any]) -> Request:
-        """Return the request with these inputs."""
-        others = self.arrays | dict(arrays)
-        usual = {name: others.pop(name, None) for name in INPUTS}
-        mask_arrays = tuple(others.pop(name) for name in MASKS if name in others)
-        return replace(self, **usual, others=others, mask_arrays=mask_arrays)
+        """Return the request with these arrays or records as inputs. None removes one."""
+        return replace(self, arguments=self._arguments_with(arrays))
+
+    def _arguments_with(self, arrays: Mapping[str, Any]) -> dict[str, Argument]:
+        arguments = describe_arguments(**{**self.arguments, **arrays})
+        return {name: arguments[name] for name in sorted(arguments, key=lambda name: _RANKS.get(name, 0))}
+
+    @property
+    def has_gpu_argument(self) -> bool:
+        return any(argument.is_on_gpu for argument in self.arguments.values())
+
+    @property
+    def has_mask_or_bias(self) -> bool:
+        """Whether it has a ``mask``, or an array as its bias."""
+        return self.mask is not None or "bias" in self.arguments
 
     @property
     def needs_matching(self) -> bool:
@@ -167,7 +193,7 @@ class Request:
         return not (self.inputs_are_matched or self.resumes)
 
     @property
-    def row_array(self) -> Any:
+    def row_argument(self) -> Argument:
         """The argument that gives the rows. New results are arrays of its library."""
         return self.argument(self.reduction.inputs[0].name)
 
@@ -176,9 +202,9 @@ class Request:
         """How files are locked: as in the options, or else as for the first input that says so."""
         if self.options.locking is not None:
             return self.options.locking
-        for array in (self.q, self.k, self.v, *self.others.values()):
-            if isinstance(array, DiskArray) and array.locking is not None:
-                return array.locking
+        for name, argument in self.arguments.items():
+            if name not in PAIRS and argument.locking is not None:
+                return argument.locking
         return None
 
 

@@ -6,9 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..planner.protocols import Reshaping
-from ..storage import DiskArray, MatchedArray, Output
+from ..storage import Output
 from ..storage.arguments.pairing import Axis, axes_of, check_axes
-from .arguments import named_array
 from .grids import AxisOrigin, axis_origins
 from .request import Pass
 
@@ -42,7 +41,7 @@ def _origin_axis(checked: Pass, origin: AxisOrigin) -> Axis:
         return Axis()
     if not origin.is_of_cells:
         return _input_axes(checked, origin.input).get("d", Axis())
-    axes = axes_of(checked.request.argument(origin.input).array)
+    axes = axes_of(checked.request.argument(origin.input).cells)
     return axes[origin.number] if axes else Axis()
 
 
@@ -50,8 +49,5 @@ def _input_axes(checked: Pass, name: str) -> dict[str, Axis]:
     """Return the axes of an input by their letters."""
     request = checked.request
     layout = checked.inputs[name].layout
-    given = request.argument(name)
-    array = given.array if isinstance(given, MatchedArray) else named_array(given, name, None, request.options)
-    if isinstance(array, DiskArray):  # parts are joined along its tokens
-        array = array.in_layout(layout)
+    array = request.argument(name).opened(None, request.options).joined_in(layout)
     return dict(zip(layout.name, axes_of(array), strict=False))

@@ -3,32 +3,30 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
-from ..storage import DiskArray, describe_argument
+from ..storage import Argument
 from ..storage.base.layout import DEFAULT_LAYOUTS, LAYOUTS
 from .request import Request
 
 
-def with_shared_layout(request: Request, arrays: list[Any]) -> Request:
-    """Return ``request`` with the layout of the first of its ``arrays`` for all, if they are meant to be read alike.
+def with_shared_layout(request: Request, arguments: list[Argument]) -> Request:
+    """Return ``request`` with the layout of the first of its ``arguments`` for all, if they should be read alike.
 
     That is so if they have the same axes before the last, and only open Zarr arrays state a layout, all the same one.
     The default layout of the others would pair the tokens of one array with the heads of another.
     """
-    arguments = [describe_argument(array) for array in arrays]
     layouts = [argument.optional_layout for argument in arguments]
     if not any(layouts):
         return request
-    shapes = {_shape_of(array)[:-1] for array in arrays}
+    shapes = {_shape_of(argument)[:-1] for argument in arguments}
     if len(shapes) > 1 or shapes == {()} or any(argument.has_binding_layout for argument in arguments):
         return request
     stated = {layout.name for layout in layouts if layout is not None}
     if len(stated) != 1 or all(layouts) or not stated <= set(LAYOUTS):
         return request
-    first = layouts[0] or DEFAULT_LAYOUTS[len(_shape_of(arrays[0]))]
+    first = layouts[0] or DEFAULT_LAYOUTS[len(_shape_of(arguments[0]))]
     return replace(request, layout=first.name)
 
 
-def _shape_of(array: Any) -> tuple[int, ...]:
-    return array.stored.shape if isinstance(array, DiskArray) else tuple(getattr(array, "shape", ()))
+def _shape_of(argument: Argument) -> tuple[int, ...]:
+    return tuple(getattr(argument.given, "shape", ())) if argument.stored is None else argument.stored.shape

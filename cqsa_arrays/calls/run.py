@@ -19,7 +19,7 @@ from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run
 from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
 from ..engine.nan_sink import NanNote, NotingSink
 from ..planner import Plan
-from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in, describe_argument
+from ..storage import ArraySink, OutputFile, Sink, check_target, dataset_in, describe_argument
 from ..storage.arguments.changes import ChangeWatch
 from ..storage.base.output_names import PART_SUFFIX
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
@@ -206,7 +206,7 @@ def _with_labels(passes: list[Pass], results: dict[str, Any]) -> dict[str, Any]:
         request = checked.request
         for output in checked.outputs:
             row_input, _ = request.reduction.labelled_like(output.name)
-            if output.name in returned and describe_argument(request.argument(row_input)).has_indexes:
+            if output.name in returned and request.argument(row_input).has_indexes:
                 results[output.name] = result_for_caller(checked, output, results[output.name])
     return results
 
@@ -350,7 +350,7 @@ def _run_passes(jobs: list[Job], folder: str | None, watch: ChangeWatch) -> dict
             name = output.name
             if folder is not None:
                 results[name] = dataset_in(request.out, f"/{name}", locking=False, argument=name)
-            earlier_outputs[name] = MatchedArray(results[name], output.layout, {})
+            earlier_outputs[name] = describe_argument(results[name], name).matched(output.layout)
     return results | _run_pass(jobs[-1].request.with_arrays(earlier_outputs), watch, began)
 
 
@@ -443,7 +443,7 @@ def _compute_arrays(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRe
     request = job.request
     result = job.plan.problem.result
     with gpu_scope(job.gpus[0].index) if result.on_device else nullcontext():
-        arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_array)
+        arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_argument.cells.given)
     sink = ArraySink(views)
     accumulator = sink.first if result.holds_states else None
     report = execute(job, sink, accumulator)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 
 from ..engine import Inputs
-from ..storage import LAYOUTS, DiskArray, Layout, Shape4
+from ..storage import LAYOUTS, Layout, Shape4
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from ..system.wording import Choice, Phrase, joined_words
-from .advice import indexable, shape_advice, shared_axis_advice, transposing_hint
+from .advice import has_swapaxes, indexable, shape_advice, shared_axis_advice, transposing_hint
 from .field_advice import field_advice
 from .request import Request
 
@@ -80,7 +79,7 @@ def _refuse_single_vector(request: Request, inputs: Inputs) -> None:
                 f"its shape ({tokens},) is read as {tokens} tokens of one element,"
                 f" but the vectors of {other} have length {tokens}"
             )
-            remedy = f"For a single vector, pass {indexable(name, request.argument(name))}[None]."
+            remedy = f"For a single vector, pass {indexable(request.argument(name))}[None]."
             raise ArgumentError(name, "1 dimension", "the axes (..., tokens, head_dim)", remedy, sentence=sentence)
 
 
@@ -182,20 +181,20 @@ def _swapping_code(request: Request, inputs: Inputs, names: list[str]) -> str:
     if request.layout is not None:  # it would take precedence over that of a file
         return ""
     layouts = {name: _swapped(inputs[name].layout) for name in names}
-    if "q" in names and request.argument("grad_output") is not None:  # it is not an input of the forward pass
+    if "q" in names and "grad_output" in request.arguments:  # it is not an input of the forward pass
         layouts["grad_output"] = layouts["q"]
     arguments = []
     for name, layout in layouts.items():
         array = request.argument(name)
-        if hasattr(array, "swapaxes"):
+        if has_swapaxes(array):
             arguments.append(f"{name}.swapaxes(-3, -2)")
-        elif isinstance(array, (str, os.PathLike, DiskArray)):
+        elif array.is_name or array.stored is not None:
             arguments.append(f"cqsa.open(name, {Choice('layout', layout)}) as {name}")
         else:
             return ""
     code = joined_words(arguments)
     if "cqsa.open" in code:  # --layout applies to all inputs
         code += ". For a command, store such an array with these two axes exchanged"
-    if "q" in names and hasattr(request.q, "swapaxes"):
+    if "q" in names and has_swapaxes(request.argument("q")):
         code += ". The result then has its heads before its tokens"
     return code

@@ -66,4 +66,4 @@ def _array_samples(request: Request) -> dict[str, Sample | None]:
     if isinstance(mask, Condition):
         parts = [part.array for part in mask.arrays if isinstance(part, GivenArray)]
         mask = parts[0] if len(parts) == 1 else None
-    return {"mask": Sample.of(mask), "bias": Sample.of(request.bias)}
+    return {"mask": Sample.of(mask), "bias": Sample.of(request.argument("bias").given)}

@@ -5,7 +5,6 @@ from __future__ import annotations
 from ..scoring.expressions.tree import Node, walk
 from ..storage.arguments.matching import compare_parameters
 from ..storage.arguments.parameter_labels import Parameter
-from .arguments import named_array
 from .request import Request
 
 _PARTNERS = {"batch": "qb", "head": "qh", "query": "qn", "key": "kn"}
@@ -27,5 +26,4 @@ def check_table_labels(request: Request, node: Node, argument: str) -> None:
     """Raise ArgumentError if a table of the mask or score ``argument`` has labels that contradict the inputs."""
     parameters = labelled_tables(node, argument) if request.needs_matching else []
     if parameters:
-        q, k, v = (named_array(request.argument(name), name, request.layout, request.options) for name in "qkv")
-        compare_parameters(parameters, q, k, v, request.layout)
+        compare_parameters(parameters, request.opened_qkv(), request.layout)

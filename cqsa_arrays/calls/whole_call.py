@@ -32,7 +32,7 @@ from ..planner.whole_plan import (
 )
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
-from ..storage import SUPPORTED, HostSource, MatchedArray, Output, TokenSource, like, unconverted
+from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconverted
 from ..storage.base.dtypes import SLICE_BYTES
 from ..storage.base.halves import load_conversions
 from ..storage.sources.converted import RepeatedHeads, unrepeated
@@ -212,7 +212,7 @@ class WholeCall:
 
     def _run_steps(self, request: Request, arrays: dict[InputKey, Any]) -> dict[str, Any]:
         results: dict[str, Any] = {}
-        row_array = request.row_array if self.gpu is None else None  # only results on the host depend on it
+        row_array = request.row_argument.given if self.gpu is None else None  # only results on the host depend on it
         progress = request.options.progress
         for step in self.steps[:-1]:
             results |= self._run_step(step, arrays, None, row_array, progress)
@@ -226,7 +226,7 @@ class WholeCall:
             out = tuple(targets.values())
         results |= self._run_step(self.steps[-1], arrays, out, row_array, progress)
         for name, argument in self.library_of_result.items():
-            results[name] = like(results[name], request.argument(argument))
+            results[name] = like(results[name], request.argument(argument).given)
         return results
 
     def _run_step(
@@ -393,8 +393,7 @@ def _has_foreign_array(last: Pass) -> bool:
     sources = last.inputs.named
     for name, given in last.request.arrays.items():
         is_uploaded = name in sources and _is_on_host(sources[name])
-        array = given.array if isinstance(given, MatchedArray) else given
-        if not (type(given) is Pending or is_uploaded or is_cupy(array)):
+        if not (type(given) is Pending or is_uploaded or is_cupy(given)):
             return True
     return False
 

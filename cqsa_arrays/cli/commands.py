@@ -41,7 +41,6 @@ from ..planner import INPUTS, Plan
 from ..plotting.figures import use_agg_backend
 from ..storage import DiskArray, dataset, describe, make_inputs, open_file
 from ..storage.flat.array import listed_names
-from ..storage.grids.patches import Patches
 from ..storage.writing.creation import extension_of, is_netcdf_name
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
@@ -238,7 +237,7 @@ def _run(request: Request, arguments: Namespace, places: Mapping[str, Any], *, m
 def _results_line(request: Request, out: str, plan: Plan) -> str:
     """Return the name of the finished output ``out``, and its arrays."""
     arrays = stored_results(out, request.reduction, request.locking)
-    has_grid = isinstance(request.q, Patches)
+    has_grid = request.argument("q").is_patches
     layouts = {name: "" if has_grid else array.layout for name, array in arrays.items()}
     shown = [f"/{name} {layouts[name]}{array.shape} {array.dtype.name}" for name, array in arrays.items()]
     shown += [f"and /{output.name}" for output in plan.problem.result.outputs if output.name not in arrays]

@@ -18,7 +18,7 @@ from ..calls import arguments
 from ..calls.calibration import DISK_READ, DISK_WRITE, cache_folder, had_processors, remember, speed_key, speed_of
 from ..calls.options import Options
 from ..calls.prepare import prepared
-from ..calls.request import Request
+from ..calls.request import Request, describe_arguments
 from ..calls.run import compute
 from ..engine import make_ready
 from ..kernels.cpu.processor import processor_name, this_instruction_set
@@ -197,7 +197,8 @@ def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str | None, float]:
 
         with gpu_scope(gpu.index):
             array = cupy.asarray(array)
-    with prepared(Request(q=array, k=array, v=array, device=device, options=Options(progress=False))) as job:
+    arguments = describe_arguments(q=array, k=array, v=array)
+    with prepared(Request(arguments=arguments, device=device, options=Options(progress=False))) as job:
         make_ready(job.plan)  # compiling must not count as the CPU time of a run
         reports = []
         undisturbed = []

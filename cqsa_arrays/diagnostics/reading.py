@@ -13,7 +13,7 @@ import numpy as np
 
 from ..calls.arguments import MAX_HEAD_DIM
 from ..calls.prepare import prepared
-from ..calls.request import Request
+from ..calls.request import Request, describe_arguments
 from ..scoring.ranges import Range
 from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource
 from ..storage.grids.geometry import PatchGeometry
@@ -85,7 +85,8 @@ def reading_cost(found: FileInfo, locking: Locking, follow_links: bool = False) 
 def _cost_of(array: DiskArray | Patches, label: str) -> ReadingCost:
     # The result goes to a file, which is not created: in memory, it might not fit.
     # An array matches itself, so its labels are not read.
-    request = Request(q=array, k=array, v=array, out="out.h5", dry_run=True, inputs_are_matched=True)
+    arguments = describe_arguments(q=array, k=array, v=array)
+    request = Request(arguments=arguments, out="out.h5", dry_run=True, inputs_are_matched=True)
     with prepared(request) as job:
         chosen = job.plan.chosen
         rate = _read_rate(job.inputs.k, chosen.heads, chosen.residency.key_chunk)

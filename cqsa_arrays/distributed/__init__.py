@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..calls.distance_units import with_checked_units
 from ..calls.options import Options
-from ..calls.request import Request
+from ..calls.request import Request, describe_arguments
 from ..calls.resumable.control import returned
 from ..system.errors import ArgumentError
 from ..system.lost_threads import warns_of_lost_threads
@@ -117,8 +117,8 @@ def attend(
     ...     )
     """
     request = Request(
-        q=q, k=k, v=v, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias, layout=layout,
-        memory=memory, device=device, dtype=dtype, out=out, options=options,
+        arguments=describe_arguments(q=q, k=k, v=v, bias=bias), causal=causal, mask=mask, scale=scale, softcap=softcap,
+        score=score, layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options,
     )  # fmt: skip
     return _run(client, request, lanes, retries, resources)
 
@@ -204,7 +204,7 @@ def _run(client: Any, request: Request, lanes: int | None, retries: int, resourc
     # Dask arrays are first copied to files. The cluster computes these copies.
     copies = Copies(lambda array: compute_on_dask(client, array, retries))
     results = attend_on(run_on_dask(client, resources or {}), request, copies, retries)
-    first_input = next(iter(request.arrays.values()))
+    first_input = next(iter(request.arguments.values())).given
     if is_lazy(first_input):
         results = {name: lazy_result(result, first_input) for name, result in results.items()}
     return returned(results)

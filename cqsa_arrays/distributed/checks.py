@@ -14,7 +14,6 @@ from ..calls.prepare import checked_request
 from ..calls.request import Pass, Request
 from ..storage import unconverted
 from ..storage.arguments.pairing import Axis, axes_of
-from ..storage.sources.inputs import MASKS
 from ..system.errors import ArgumentError
 
 logger = logging.getLogger("cqsa_arrays")
@@ -40,9 +39,8 @@ def _refuse_reordered_inputs(passes: Sequence[Pass]) -> None:
     for checked in passes:
         for name, source in checked.inputs.named.items():
             for letter in unconverted(source).positions:
-                axes = axes_of(checked.request.arrays[name])
-                axis = axes[source.layout.name.index(letter)]
-                raise _reordering_error("mask" if name in MASKS else name, axis)
+                array = checked.request.arguments[name]
+                raise _reordering_error(array.role, axes_of(array)[source.layout.name.index(letter)])
 
 
 def _reordering_error(argument: str, axis: Axis) -> ArgumentError:

@@ -3,7 +3,7 @@
 This package does not depend on attention. It imports h5py only when a file is opened.
 """
 
-from .arguments.dimensions import file_dimensions, with_dimensions
+from .arguments.dimensions import with_dimensions
 from .arguments.matching import match_arrays, match_parameters
 from .arguments.parameters import as_floats, as_integers, as_whole
 from .arguments.result_arrays import check_like, dlpack_importer, like
@@ -15,7 +15,8 @@ from .base.rawfile import RawFile
 from .base.rows import Rows
 from .info import FileInfo, describe
 from .integrity.content import Check, full_hash, never_stop, sampled_hash
-from .kinds.describe import MatchedArray, describe_argument
+from .kinds.argument import Argument
+from .kinds.describe import describe_argument
 from .kinds.memory import as_array, refuse_mask
 from .libraries.gpu_import import as_numpy, is_on_gpu
 from .libraries.host import HostSource

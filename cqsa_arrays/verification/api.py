@@ -170,7 +170,7 @@ def verify(
     if not isinstance(path, (str, bytes, os.PathLike)):  # a result in memory
         request = request_of(path, arguments, keywords | given)
         errors = verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
-        return with_grid(errors, request.q)
+        return with_grid(errors, request.argument("q").given)
     if arguments or keywords:
         name = next(iter(keywords), "further")
         raise TypeError(f"verify() takes no {name} argument for an output file, which records its own call")

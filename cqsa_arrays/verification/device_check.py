@@ -16,7 +16,7 @@ import numpy as np
 
 from ..calls.destinations import stored_results
 from ..calls.options import Options
-from ..calls.request import Request
+from ..calls.request import Request, describe_arguments
 from ..calls.resumable.share import resumed
 from ..calls.run import plan_call, run_call, work_on
 from ..diagnostics.doctor import MachineReport, examine
@@ -57,7 +57,8 @@ _LEGEND = "Errors are relative Frobenius norms against float64; GPU-CPU is that 
 def _padded_batch(q: Any, k: Any, v: Any) -> Request:
     """Make the two heads two batch entries of different lengths. Operations cannot import this mask."""
     keys = k.shape[2]
-    return Request(q=q.swapaxes(0, 1), k=k.swapaxes(0, 1), v=v.swapaxes(0, 1), mask=lengths([keys - 1, keys // 3]))
+    arguments = describe_arguments(q=q.swapaxes(0, 1), k=k.swapaxes(0, 1), v=v.swapaxes(0, 1))
+    return Request(arguments=arguments, mask=lengths([keys - 1, keys // 3]))
 
 
 CASES: tuple[Case, ...] = (
@@ -258,11 +259,11 @@ def _matrix_measurement(case: Case, dtype: str, gpu: Gpu | None) -> tuple[Measur
     """Multiply a kernel matrix by several sets of columns, and compare each product with that of its entries."""
     request = _request(case, dtype, gpu)
     score = cast("Distance", request.score)
-    matrix = matrices.matrix_of(replace(request, v=None))
-    x, y = (as_numpy(points, "x").astype(np.float64) for points in (request.q, request.k))
+    matrix = matrices.matrix_of(request.with_arrays({"v": None}))
+    x, y = (as_numpy(request.arrays[name], "x").astype(np.float64) for name in "qk")
     entries = np.exp(-np.square((x[:, None] - y) * score.factors(case.dim)).sum(axis=2))  # a Gaussian
 
-    all_columns = [_request(case, dtype, gpu, seed).v for seed in range(LOOP_CALLS)]
+    all_columns = [_request(case, dtype, gpu, seed).arrays["v"] for seed in range(LOOP_CALLS)]
     with _overwritten_allocations(gpu):
         products = [as_numpy(matrix @ columns, "out") for columns in all_columns]
     errors = [
@@ -379,7 +380,7 @@ def _through_files(request: Request, folder: str) -> Request:
     import h5py
 
     path = os.path.join(folder, "qkv.h5")
-    arrays = {name: array for name, array in request.arrays.items() if array is not None}
+    arrays = request.arrays
     with h5py.File(path, "w", locking=False) as file:  # some disks have no locks
         file.update(arrays)
     out = os.path.join(folder, "out.h5")

@@ -25,7 +25,7 @@ from ..engine import Inputs
 from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
-from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, describe_argument, is_on_gpu, is_sliced
+from ..storage import DiskArray, Output, TokenSource, as_array, describe_argument, is_on_gpu, is_sliced
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
 from ..storage.libraries.dask_arrays import loaded
@@ -185,7 +185,7 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
         positions = request.state.result_positions.get((name, letter))
         if positions is not None:
             array = array[(slice(None),) * axis + (positions,)]
-    source = describe_argument(MatchedArray(array, output.layout, {}), name).tokens()
+    source = describe_argument(array, name).tokens(output.layout)
     if (source.dtype.kind in "biu") != (output.dtype.kind in "biu"):
         source.close()
         sentence = f"{name} has the dtype {source.dtype}, but these arguments give {output.dtype}"

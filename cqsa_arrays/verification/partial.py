@@ -69,4 +69,4 @@ def verify_partial(
         refuse_edited_inputs(records, request.arrays, f"the job of {path}", written_ns=None)
     if report.verdict == "failed":
         report = with_input_note(report, records, request.arrays, f"the job of {path}", written_ns=None)
-    return with_grid(report, request.q)
+    return with_grid(report, request.argument("q").given)

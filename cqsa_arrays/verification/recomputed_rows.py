@@ -20,7 +20,7 @@ from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Verified
 from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
-from ..storage import Layout, LazyArray, MatchedArray, TokenSource, describe_argument
+from ..storage import Layout, LazyArray, TokenSource, describe_argument
 from ..storage.libraries.key_vectors import KeyVectors, has_key_pieces
 from ..storage.sources.inputs import PAIRS
 from .checks import Computation, Runs, StoredArrays, check_outputs, coarsest, row_count
@@ -90,7 +90,7 @@ def recompute(
     if has_large_integers(computation.attention.score, computation.inputs.named):  # both need the same centre
         name = "q" if _rows_are_keys(reduction) else "k"
         points = computation.inputs[name]
-        given[name] = MatchedArray(_key_columns(points, Range(0, points.shape[3])), Layout("bhnd"), {})
+        given[name] = describe_argument(_key_columns(points, Range(0, points.shape[3])), name).matched(Layout("bhnd"))
     # The new call counts its rows from 0, so masks and biases are shifted. ``shifted`` moves queries; to move keys,
     # the two are exchanged before and after.
     if _rows_are_keys(reduction):
@@ -107,8 +107,9 @@ def recompute(
         with prepared(planned.request.with_arrays(results)) as job:
             computed, _ = compute(job)
             by_numba = Compiled.of(job.plan.problem.reduction).uses_numba
-        results |= {output.name: MatchedArray(computed[output.name], output.layout, {}) for output in planned.outputs}
-    logical = {name: result.layout.logical(result.array) for name, result in results.items()}
+        for output in planned.outputs:
+            results[output.name] = describe_argument(computed[output.name], output.name).matched(output.layout)
+    logical = {name: result.layout.logical(result.given) for name, result in results.items()}
     queries = filled_queries(computation.inputs)
     if queries is not None:  # the new call got plain rows, which are filled
         is_missing = Gaps(queries).within(rows)
@@ -139,7 +140,7 @@ def _inputs_of_rows(sources: Inputs, reduction: Reduction, rows: Range, arrays: 
             elif not has_key_pieces(sources[name]):  # such a vector serves all rows, and the call pages it
                 given[name] = read_tokens(sources[name], rows)
         elif reduction.axis_of(name) == ROWS:
-            given[name] = MatchedArray(read_tokens(sources[name], rows), Layout("bhnd"), {})
+            given[name] = describe_argument(read_tokens(sources[name], rows), name).matched(Layout("bhnd"))
     return given
 
 

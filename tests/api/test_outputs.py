@@ -13,11 +13,12 @@ import h5py
 import numpy as np
 import pytest
 from support.command_line import environment, run_without_trial
+from support.requests import attention_request
 from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.durable.workers.claims import Worker
@@ -123,7 +124,7 @@ def test_a_job_is_found_through_its_link(capsys):
             return "enough" if self.polls > 1 else None
 
     options = Options(durable=True, checkpoint=0, cover="cqs", chunks=3)
-    request = Request(q="in.h5:/q", k="in.h5:/k", v="in.h5:/v", out="link.h5", options=options)
+    request = attention_request(q="in.h5:/q", k="in.h5:/k", v="in.h5:/v", out="link.h5", options=options)
     with prepared(request) as job, pytest.raises(JobStopped):
         run_share(job, Share(), StopSoon(None))
     assert {"disk/new.h5.job", "disk/new.h5.part"} <= set(names())

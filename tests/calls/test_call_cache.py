@@ -8,6 +8,7 @@ from unittest import mock
 import numpy as np
 import pytest
 from support.call_sequences import OPERATIONS, Loop, assert_cache_changes_nothing, empty_caches
+from support.requests import attention_request
 from support.whole_calls import by_executor, described
 
 import cqsa_arrays as cqsa
@@ -48,12 +49,11 @@ def test_many_more_sequences(seed) -> None:
 
 
 def test_every_field_of_a_request_and_its_options_is_in_the_key() -> None:
-    request = Request(q=X, k=X, v=X)
-    arrays = dict.fromkeys(["q", "k", "v", "bias", "mask", "out"], X[1:].copy())
+    request = attention_request(q=X, k=X, v=X)
+    arrays = dict.fromkeys(["mask", "out"], X[1:].copy())
     special = arrays | {
         "reduction": cqsa.statistics.request(X, X, X).reduction,
-        "others": {"grad_output": X},
-        "mask_arrays": (X,),
+        "arguments": {},
         "distance_bias": cqsa.alibi([1.0]),
         "options": cqsa.Options(threads=1),
         "state": replace(NO_STATE, expected_runs=2),
@@ -61,6 +61,7 @@ def test_every_field_of_a_request_and_its_options_is_in_the_key() -> None:
     for_errors = "batch_axes", "given_shapes", "files_read_earlier", "scoring_note"
     names = [field.name for field in fields(Request) if field.name not in for_errors]
     changed = [replace(request, **{name: special.get(name, 7)}) for name in names]
+    changed += [request.with_arrays({name: arrays["out"]}) for name in ("q", "k", "v", "bias", "grad_output", "mask1")]
     changed += [replace(request, options=cqsa.Options(**{field.name: 7})) for field in fields(cqsa.Options)]
     keys = [description[:2] for description in map(describe_call, [request, *changed]) if description is not None]
     assert len(set(keys)) == len(keys) >= len(changed) - 2

@@ -195,7 +195,7 @@ def test_the_attribute_changes_neither_the_plan_nor_the_bits(monkeypatch):
         name = write_hdf5("x.h5", X, attributes)
         return str(cqsa.plan(name, name, name, memory="64MiB")), cqsa.attention(name, name, name).tobytes()
 
-    monkeypatch.setattr(missing_values, "named_array", None)  # without NaN, no input is opened again
+    monkeypatch.setattr(missing_values, "_distinct_arrays", None)  # without NaN, no input is opened again
     assert outcome({"_FillValue": np.nan}) == outcome({})
 
 

@@ -12,11 +12,12 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.planner_cases import keep_first_choice
+from support.requests import attention_request
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import resumed, run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
@@ -79,7 +80,7 @@ def call(request, here, monkeypatch):
 
 
 def plan_of(common: dict, options: Options) -> cqsa.Plan:
-    with prepared(Request(**common, options=durable(options))) as job:
+    with prepared(attention_request(**common, options=durable(options))) as job:
         return job.plan
 
 
@@ -111,7 +112,7 @@ class StopAt(Stop):
 
 
 def run(common: dict, options: Options, stop: object | None = None) -> None:
-    with prepared(Request(**common, options=options)) as job:
+    with prepared(attention_request(**common, options=options)) as job:
         run_share(job, Share(), Stop() if stop is None else stop)
 
 

@@ -13,12 +13,13 @@ from hypothesis import strategies as st
 from support.cases.dense import dense, distances
 from support.cases.grouped_heads import close, least, qkv
 from support.effort import examples
+from support.requests import attention_request
 from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, describe_argument
@@ -147,7 +148,7 @@ def test_keys_are_read_once_for_all_heads_that_use_them(device, cover, tmp_path:
     arrays = qkv(8, 1)
     q, k, v = written(arrays)
     options = Options(cover=cover)
-    with prepared(Request(q=q, k=k, v=v, device=device, out="out.h5", options=options)) as job:
+    with prepared(attention_request(q=q, k=k, v=v, device=device, out="out.h5", options=options)) as job:
         outputs, report = compute(job)
         out = outputs["out"]
         assert report.input_read_bytes == job.plan.chosen.traffic.input_read_bytes == sum(x.nbytes for x in arrays)

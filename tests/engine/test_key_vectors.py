@@ -17,9 +17,10 @@ from support.cases.key_vector_calls import (
 )
 from support.fresh_process import in_fresh_process
 from support.peak import added_by
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share
 from cqsa_arrays.durable.records.folder import JobFolder
@@ -187,7 +188,7 @@ def test_a_job_resumes_as_it_began_whatever_a_new_call_would_choose(monkeypatch,
     arguments = {"mask": cqsa.causal() & "in.h5:/flags", "bias": "in.h5:/weights", "device": "cpu", "options": options}
     choose_paging(monkeypatch, is_paged=begins_paged)
     unbroken = cqsa.attention(x, x, x, **arguments, out="unbroken.h5")[...]
-    with prepared(Request(q=x, k=x, v=x, **arguments, out="out.h5")) as job:
+    with prepared(attention_request(q=x, k=x, v=x, **arguments, out="out.h5")) as job:
         assert run_share(job, Share(most_lanes=1)).left
     assert read_job_record(JobFolder("out.h5")).chosen.get("pages_key_vectors", False) == begins_paged
 

@@ -9,10 +9,10 @@ from contextlib import closing
 import numpy as np
 import pytest
 from support.cases.planner_cases import plan_for, problem
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import prepared
-from cqsa_arrays.calls.request import Request
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.durable.workers import checkpoint
 from cqsa_arrays.engine import host, pages, results
@@ -45,7 +45,7 @@ def stored(folder, shared=True, tokens=TOKENS, **spec):
 @pytest.mark.parametrize(("shared", "passes"), [(True, 1), (False, 3.1)])
 def test_a_window_reads_each_data_set_once(short_tiles, tmp_path, shared, passes) -> None:
     q, k, v = stored(tmp_path, shared)
-    with prepared(Request(q=q, k=k, v=v, mask=WINDOW, out=tmp_path / "out.h5", device="cpu")) as job:
+    with prepared(attention_request(q=q, k=k, v=v, mask=WINDOW, out=tmp_path / "out.h5", device="cpu")) as job:
         _, report = compute(job)
     assert job.plan.chosen.query_parts == 4
     assert report.input_read_bytes == pytest.approx(passes * TOKENS * 16, rel=0.03)

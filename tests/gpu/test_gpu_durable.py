@@ -9,10 +9,11 @@ import h5py
 import pytest
 from support.cases.gpu_cases import least_bytes, qkv, sized
 from support.cases.planner_cases import keep_first_choice
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import resumed, run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
@@ -34,7 +35,7 @@ class StopAt(Stop):
 
 
 def run(call: dict, stop: Stop) -> None:
-    with prepared(Request(**call)) as job:
+    with prepared(attention_request(**call)) as job:
         run_share(job, Share(), stop)
 
 

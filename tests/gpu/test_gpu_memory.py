@@ -21,6 +21,7 @@ from support.cases.gpu_cases import (
     qkv,
     sized,
 )
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -85,10 +86,10 @@ def check_bound(operands, call, as_statistics: bool) -> int:
 
 
 def statistics_plan(operands, call) -> cqsa.Plan:
-    from cqsa_arrays.calls.prepare import Request, prepared
+    from cqsa_arrays.calls.prepare import prepared
 
     q, k, v = operands
-    with prepared(Request(q=q, k=k, v=v, **call, reduction=Statistics())) as job:
+    with prepared(attention_request(q=q, k=k, v=v, **call, reduction=Statistics())) as job:
         return job.plan
 
 

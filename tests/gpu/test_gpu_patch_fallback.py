@@ -13,9 +13,10 @@ from support import mock_cuda
 from support.cases.device_patch_cases import StopAt, boxes_of_at_most, output_bytes, random_job
 from support.command_line import run_command
 from support.mock_cuda.linking import FUNCTIONS
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share
 from cqsa_arrays.kernels.cuda.failures import COMPUTES_INSTEAD, failures_on, has_used_substitute
@@ -47,7 +48,7 @@ def test_a_job_is_resumed_with_the_patches_of_the_host(monkeypatch, caplog, faul
     job = random_job(np.random.default_rng(1), (30, 33))
     with boxes_of_at_most(BOX_BYTES) as early_blocks:
         expected = output_bytes(job)
-        with prepared(Request(**job)) as begun, pytest.raises(cqsa.JobStopped):
+        with prepared(attention_request(**job)) as begun, pytest.raises(cqsa.JobStopped):
             run_share(begun, Share(), StopAt(3))
     assert early_blocks
     assert not has_used_substitute()

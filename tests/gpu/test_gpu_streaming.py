@@ -28,6 +28,7 @@ from support.cases.gpu_cases import (
 )
 from support.cases.planner_cases import keep_first_choice
 from support.our_threads import ours_alive
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -278,7 +279,7 @@ def test_attention_names_the_device_if_cuda_reports_an_error(monkeypatch):
 
 def test_progress_reaches_all_pairs(monkeypatch):
     """The executor tells of every pair once, although it runs ahead of the device."""
-    from cqsa_arrays.calls.prepare import Request, prepared
+    from cqsa_arrays.calls.prepare import prepared
     from cqsa_arrays.engine import executor
 
     class Counter:
@@ -294,7 +295,7 @@ def test_progress_reaches_all_pairs(monkeypatch):
     for cover in ("cqs", "rectangular"):
         call = {"causal": True, "device": "cuda", "options": Options(cover=cover)}
         out, counter = np.empty(q.shape, "f2"), Counter()
-        with prepared(Request(q=q, k=k, v=v, out=out, memory=least_bytes(q, k, v, **call), **call)) as job:
+        with prepared(attention_request(q=q, k=k, v=v, out=out, memory=least_bytes(q, k, v, **call), **call)) as job:
             sink = ArraySink({"out": out})
             report = executor.run(job.plan, job.inputs, OutputResults(job.plan.problem, sink, 1, 1, None), counter)
         assert counter.pairs == job.plan.problem.pairs

@@ -101,7 +101,7 @@ class Means(Neighbours):
 @operation
 def run(kind, points, others, radius=0.5, out=None, memory=None, **options):
     inputs = {"points": points, "others": others}
-    return Request(reduction=kind(radius), others=inputs, out=out, memory=memory, options=cqsa.Options(**options))
+    return Request(reduction=kind(radius), out=out, memory=memory, options=cqsa.Options(**options)).with_arrays(inputs)
 
 
 @pytest.fixture(autouse=True)

@@ -13,12 +13,14 @@ import pytest
 from support.cases.dense import assert_close, assert_job, dense, stop_job
 from support.cases.random_attention import formulas, on_arrays, pairs_of, random_case
 from support.command_line import run_command
+from support.requests import attention_request
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.kernels import selection
+from cqsa_arrays.planner import MASKS
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking import tables
 from cqsa_arrays.scoring.masking.condition import Condition, as_mask
@@ -55,12 +57,13 @@ def test_any_call(seed):
 def test_any_transposed_attention(seed):
     case = random_case(seed, (2, 1, 150, 200), nan=False)
     (q, k, _), bias = case.arrays, case.arguments["bias"]
-    with prepared(Request(q=q, k=k, v=k, **case.arguments)) as job:
+    with prepared(attention_request(q=q, k=k, v=k, **case.arguments)) as job:
         stored = json.loads(json.dumps(job.plan.problem.attention.transposed().to_dict()))
         arrays = tuple(np.atleast_2d(array).mT for array in job.request.mask_arrays)
     bias = np.atleast_2d(bias).mT if isinstance(bias, np.ndarray) else None
     case.arrays, case.scores, case.shown = [k, q, q], case.scores.mT, case.shown.mT
-    with prepared(Request(q=k, k=q, v=q, attention=Attention.from_dict(stored), mask_arrays=arrays, bias=bias)) as job:
+    request = attention_request(q=k, k=q, v=q, attention=Attention.from_dict(stored), bias=bias)
+    with prepared(request.with_arrays(dict(zip(MASKS, arrays, strict=False)))) as job:
         assert_close(compute(job)[0]["out"], case.expected())
 
 
@@ -297,5 +300,7 @@ def test_a_row_of_constants_beyond_float32_has_equal_weights(save):
 def test_a_table_by_difference_is_transposed():
     table = cqsa.table(numbers := np.random.default_rng(0).standard_normal(41))
     plan = cqsa.plan(Q, K, V, score=lambda product, query, key: product + table[key - query])
-    with prepared(Request(q=K[9:], k=Q, v=V, attention=plan.problem.attention.transposed().shifted(9))) as job:
+    with prepared(
+        attention_request(q=K[9:], k=Q, v=V, attention=plan.problem.attention.transposed().shifted(9))
+    ) as job:
         assert_close(compute(job)[0]["out"], dense(K, Q, V, bias=numbers[np.clip(ROW - KEY, -20, 20) + 20])[9:])

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from ...calls.arguments import FLOATS
-from ...calls.request import Request
+from ...calls.request import Request, describe_arguments
 from ...scoring.masking.condition import as_mask
 from ...scoring.masking.grid import GridWindow
 from ...scoring.masking.intervals import Causal, Window
@@ -21,7 +21,8 @@ MAX_BLOCKS = 216
 
 def _request(q: Any, k: Any, v: Any, **scoring: Any) -> Request:
     causal = not scoring and q.shape == k.shape
-    return Request(reduction=SoftmaxAttention(), causal=causal, **scoring).with_arrays({"q": q, "k": k, "v": v})
+    arguments = describe_arguments(q=q, k=k, v=v, bias=scoring.pop("bias", None))
+    return Request(reduction=SoftmaxAttention(), arguments=arguments, causal=causal, **scoring)
 
 
 def _distances(q: Any, k: Any, v: Any) -> Request:

@@ -8,7 +8,7 @@ from typing import Any
 from numpy.typing import ArrayLike
 
 from ...calls.options import DEFAULTS, Options
-from ...calls.request import Request
+from ...calls.request import Request, describe_arguments
 from ...scoring.scores.score import Distance
 from ..entry import Array, Call, operation
 from .column_sums import ColumnSums
@@ -98,9 +98,9 @@ def attention_backward(
     True
     """
     request = Request(
-        reduction=KeyGradients(), q=q, k=k, v=v, others={"grad_output": grad_output}, causal=causal, mask=mask,
-        scale=scale, softcap=softcap, score=score, bias=bias, layout=layout, memory=memory, device=device, dtype=dtype,
-        out=out, options=options,
+        reduction=KeyGradients(), arguments=describe_arguments(q=q, k=k, v=v, grad_output=grad_output, bias=bias),
+        causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, layout=layout, memory=memory,
+        device=device, dtype=dtype, out=out, options=options,
     )  # fmt: skip
     if forward is not None:
         request = with_forward(request, forward)
@@ -160,7 +160,8 @@ def column_sums(
     array([1.83, 0.83, 0.33])
     """
     request = Request(
-        reduction=ColumnSums(), q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score,
-        bias=bias, layout=layout, memory=memory, device=device, out=out, options=options,
+        reduction=ColumnSums(), arguments=describe_arguments(q=q, k=k, bias=bias), causal=causal, mask=mask,
+        scale=scale, softcap=softcap, score=score, layout=layout, memory=memory, device=device, out=out,
+        options=options,
     )  # fmt: skip
     return Call(request)

@@ -29,7 +29,7 @@ from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct, Score
-from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference, zarr_output
+from ...storage import DiskArray, Layout, dataset_in, describe, describe_argument, split_reference, zarr_output
 from ...storage.sources.inputs import Inputs
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
@@ -83,7 +83,7 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
             raise ArgumentError("forward", "statistics in float32", "float64", remedy, sentence=sentence)
     acc = arrays["acc"]
     if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
-        arrays["acc"] = MatchedArray(acc, Layout("bhnd"[-acc.ndim :]), {})
+        arrays["acc"] = describe_argument(acc, "acc").matched(Layout("bhnd"[-acc.ndim :]))
     return replace(request, reduction=KeyGradients(normalized=False)).with_arrays(arrays)
 
 

@@ -11,19 +11,17 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from ...calls.arguments import named_array
 from ...calls.bandwidth_order import check_bandwidth_order
 from ...calls.grids import patches_refusal
 from ...calls.missing_values import filled_inputs, missing_places
 from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
-from ...calls.request import Pass, Request
+from ...calls.request import Pass, Request, describe_arguments
 from ...calls.unapplied_types import check_stored_values, check_vector_values
 from ...scoring.scores.score import Distance
 from ...storage.arguments.changes import ChangeWatch
 from ...storage.arguments.pairing import Axis
-from ...storage.grids.patches import Patches
 from ...storage.libraries.recomputation import watching_recomputation
 from ...system.errors import ArgumentError
 from ...system.lost_threads import warns_of_lost_threads
@@ -249,14 +247,17 @@ def kernel_matrix(
     if isinstance(options, Options) and options.durable:
         sentence = "a kernel matrix cannot be a durable job"
         raise ArgumentError("durable", True, "False for a kernel matrix", "Leave durable out.", sentence=sentence)
-    return matrix_of(Request(q=x, k=y, score=score, memory=memory, device=device, options=options))
+    points = describe_arguments(q=x, k=y)
+    return matrix_of(Request(arguments=points, score=score, memory=memory, device=device, options=options))
 
 
 @warns_of_lost_threads
 def matrix_of(request: Request) -> KernelMatrix:
     """Return the matrix of the points q and k. Without k, it is that of q with itself."""
-    x, y, options = request.q, request.k, request.options
-    request = replace(request, k=x if y is None else y, reduction=LogSumExp())
+    is_square = "k" not in request.arguments
+    if is_square:
+        request = request.with_arrays({"k": request.argument("q").given})
+    request = replace(request, reduction=LogSumExp())
     with watching_recomputation(), ExitStack() as stack:
         checked = _checked_points(request, stack)
         watch = ChangeWatch(stack)
@@ -265,10 +266,15 @@ def matrix_of(request: Request) -> KernelMatrix:
         _warn_of_missing_points(checked)
         check_stored_values(checked, _NAMES)
         check_bandwidth_order(request, checked.inputs.k, _NAMES["q"], _NAMES["k"])
-        rows = axis_of_points(named_array(x, "x", None, options))
-        columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))
+        rows = axis_of_points(_points(request, "q"))
+        columns = rows if is_square else axis_of_points(_points(request, "k"))
         watch.check()
     return KernelMatrix(products, rows, columns)
+
+
+def _points(request: Request, name: str) -> Any:
+    """Return the array that q or k is or names. Errors call it x or y."""
+    return replace(request.argument(name), role=_NAMES[name]).opened(None, request.options).given
 
 
 def _with_own_name(error: ArgumentError) -> ArgumentError:
@@ -281,14 +287,14 @@ def _with_own_name(error: ArgumentError) -> ArgumentError:
 def _checked_points(request: Request, stack: ExitStack) -> Pass:
     """Return the pass of two sets of points, which ``stack`` closes. Errors call them x and y."""
     for name, own_name in _NAMES.items():
-        if isinstance(request.argument(name), Patches):
+        if request.argument(name).is_patches:
             raise patches_refusal(own_name)
     try:
         [checked] = check_call(checked_request(request), stack)
     except ArgumentError as error:
         if error.argument not in _NAMES:
             raise
-        arrays = [named_array(request.argument(name), _NAMES[name], None, request.options) for name in _NAMES]
+        arrays = [_points(request, name) for name in _NAMES]
         if all(hasattr(array, "shape") for array in arrays):
             _check_shapes(*(tuple(array.shape) for array in arrays))
         raise _with_own_name(error) from None

@@ -4,13 +4,13 @@ from typing import Any
 
 import numpy as np
 
-from ...calls.request import Request
+from ...calls.request import Request, describe_arguments
 from ...scoring.scores.score import Distance
 from .. import Case
 
 
 def _points_and_columns(x: Any, y: Any, v: Any) -> Request:
-    return Request(q=x[0, 0], k=y[0, 0], v=v[0, 0], score=Distance("gaussian", (0.5,)))
+    return Request(arguments=describe_arguments(q=x[0, 0], k=y[0, 0], v=v[0, 0]), score=Distance("gaussian", (0.5,)))
 
 
 def _points_near_a_line(x: Any, y: Any, v: Any) -> Request:

@@ -69,7 +69,7 @@ class Products:
         y = x
         if not are_equal(checked.inputs.q, checked.inputs.k, dtype):
             y = copy_of(checked.inputs.k, dtype, "y", room_bytes, budget.scratch)
-        request = replace(request, q=None, k=None, score=None)  # so that the caller's arrays can be freed
+        request = replace(request, arguments={}, score=None)  # so that the caller's arrays can be freed
         self._checked = replace(checked, request=request, inputs=Inputs(q=x, k=y), rows=x)
 
         self.dtype = np.dtype(dtype)

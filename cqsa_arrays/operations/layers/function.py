@@ -18,7 +18,7 @@ from ...calls.batches import merged_batches
 from ...calls.open_inputs import open_inputs
 from ...calls.out_arrays import given_arrays, with_disk_targets
 from ...calls.prepare import checked_request
-from ...calls.request import Request, unfinished_job
+from ...calls.request import Request, describe_arguments, unfinished_job
 from ...calls.wide_output import asks_for_float64
 from ...planner import Problem
 from ...planner.groups import ROWS
@@ -235,8 +235,8 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
     wrapper = partial(function)  # the request keeps it alive, and the reduction refers to it weakly
     name = getattr(function, "__name__", type(function).__name__)
     reduction = RowFunction(name=name, count=len(arrays), rows=rows, function=weakref.ref(wrapper))
-    others = {declared.name: array for declared, array in zip(reduction.inputs, arrays, strict=True)}
-    request = Request(reduction=reduction, others=others, keeps_alive=wrapper, **call)
+    named = {declared.name: array for declared, array in zip(reduction.inputs, arrays, strict=True)}
+    request = Request(reduction=reduction, arguments=describe_arguments(**named), keeps_alive=wrapper, **call)
     out = next(iter(given_arrays(with_disk_targets(request.out))), None)
     if request.device == "auto" and not any(map(is_on_gpu, (*arrays, out))):  # the function may need NumPy
         request = replace(request, device="cpu")

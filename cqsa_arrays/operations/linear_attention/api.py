@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ...calls.arguments import checked_flag, named_array, shown
+from ...calls.arguments import checked_flag, shown
 from ...calls.batches import merged_batches
 from ...calls.call_cache import cached_check
 from ...calls.masks import checked_mask
 from ...calls.open_inputs import open_inputs
 from ...calls.options import DEFAULTS, Options
 from ...calls.prepare import checked_request
-from ...calls.request import Request
+from ...calls.request import Request, describe_arguments
 from ...scoring.masking.condition import causal_offsets
 from ...storage import describe_argument
 from ...storage.arguments.matching import compare_head_labels
@@ -125,14 +125,13 @@ def linear_attention(
         raise ArgumentError("feature_map", shown(feature_map), f"one of {', '.join(FEATURE_MAPS)}", remedy)
     normalize = checked_flag(normalize, "normalize", "Leave it out for weighted means.")
     request = Request(
-        q=q, k=k, v=v, causal=causal, mask=mask, layout=layout, memory=memory, device=device, dtype=dtype, out=out,
-        options=options,
+        arguments=describe_arguments(q=q, k=k, v=v), causal=causal, mask=mask, layout=layout, memory=memory,
+        device=device, dtype=dtype, out=out, options=options,
     )  # fmt: skip
     facts = cached_check(_checked_facts, request, decay is not None)  # the passes depend on the shapes
     decays = _decays(decay, facts.heads, facts.key_heads)
     if is_stored(decay) or (describe_argument(decay).has_indexes and getattr(decay, "ndim", 0) > 0):
-        q, k = (named_array(request.argument(name), name, layout, options) for name in "qk")
-        compare_head_labels(decay, "decay", q, k, layout)
+        compare_head_labels(decay, "decay", request.opened_qkv(), layout)
     offsets = _known_offsets(facts.offsets)
     _, keys, dim, value_dim = facts.shape
     chunk = chunk_tokens(keys, dim, value_dim)

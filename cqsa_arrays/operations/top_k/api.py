@@ -9,7 +9,7 @@ from numpy.typing import ArrayLike
 
 from ...calls.arguments import checked_integer
 from ...calls.options import DEFAULTS, Options
-from ...calls.request import Request
+from ...calls.request import Request, describe_arguments
 from ...scoring.scores.score import Distance
 from ..entry import Array, Call, operation
 from .reduction import MAX_COUNT, TopK
@@ -83,7 +83,7 @@ def top_k(
     """
     count = checked_integer(count, "count", 1, "It is the number of keys to find for each query.", MAX_COUNT)
     request = Request(
-        q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
-        layout=layout, memory=memory, device=device, out=out, options=options, reduction=TopK(count),
+        reduction=TopK(count), arguments=describe_arguments(q=q, k=k, bias=bias), causal=causal, mask=mask, scale=scale,
+        softcap=softcap, score=score, layout=layout, memory=memory, device=device, out=out, options=options,
     )  # fmt: skip
     return Call(request)

@@ -28,15 +28,6 @@ def is_file_name(name: object) -> bool:
     return is_storable_name(name) and name not in RESERVED_NAMES
 
 
-def file_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[str, ...]:
-    """Return the names of dimensions that an HDF5 file stores for a result: those of ``result_dimensions``.
-
-    HDF5 stores each name as a dataset beside /out and /lse. If any name is unfit for that, no names are returned.
-    """
-    names = result_dimensions(q, v, q_source, v_source) or ()
-    return names if all(map(is_file_name, names)) and len(set(names)) == len(names) else ()
-
-
 def result_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[Any, ...] | None:
     """Return the names of the dimensions of a result of ``q`` and ``v``; None if ``q`` has no names.
 

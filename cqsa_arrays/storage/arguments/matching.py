@@ -30,13 +30,14 @@ from ..coordinates.labels import (
     permutation,
 )
 from ..coordinates.stored_labels import StoredLabels
-from ..kinds.describe import MatchedArray, describe_argument
+from ..kinds.argument import Argument
+from ..kinds.describe import describe_argument
 from ..libraries.sliced import is_frame
 from ..metadata.conventions import joined_variables, library_of
 from ..opening.disk_array import DiskArray
 from ..parts.agreement import check_joined_variables
 from .dimensions import is_generated
-from .pairing import Axis, check_labels
+from .pairing import Axis, axes_of, check_labels
 from .parameter_labels import Parameter, kept_axes, with_file_labels
 
 _HEADS = re.compile(r"heads?", re.IGNORECASE)
@@ -93,14 +94,14 @@ class _Axes:
         return "".join(reversed(backwards)) or self.letters
 
 
-def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any]:
-    """Return q, k, v, mask and bias by name; those with named dimensions or labels as a ``MatchedArray``.
+def match_arrays(arrays: Mapping[str, Argument], layout: str | None) -> dict[str, Argument]:
+    """Return the open q, k, v, mask and bias by name; those with named dimensions or labels are ``matched``.
 
     Any further arrays have the axes of the result. Raises ArgumentError if the names do not determine the token axis,
     or if labels contradict each other.
     """
     layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
-    axes = {name: _axes_of(array, name, layouts.get(name)) for name, array in arrays.items()}
+    axes = {name: _axes_of(array, layouts.get(name)) for name, array in arrays.items()}
     matched = dict(arrays)
     named = [name for name in axes if axes[name].letters]
     if named:
@@ -108,10 +109,10 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
             _choose_query_axes(axes["q"], axes["k"])
         _match_names(axes)
     for name in named:
-        matched[name] = MatchedArray(arrays[name], Layout(axes[name].letters), _match_labels(axes, name))
-    if "k" in named and arrays["v"] is not None:
+        matched[name] = arrays[name].matched(Layout(axes[name].letters), _match_labels(axes, name))
+    if "k" in named and arrays["v"].given is not None:
         # If the heads or batch entries of k were reordered, those of v must have followed.
-        reordered = matched["k"].positions.keys() & set("bh")
+        reordered = set(matched["k"].positions or ()) & set("bh")
         if any(not are_equal(axes["v"].labels_of(letter), axes["k"].labels_of(letter)) for letter in reordered):
             found = "heads or batch entries without the labels of k, which are in another order than those of q"
             expected = "labels that say which order it has"
@@ -124,17 +125,17 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
 
 
 def match_rows(
-    arrays: Mapping[str, Any], layouts: Mapping[str, str | Layout | None], labelled: Mapping[str, str],
+    arrays: Mapping[str, Argument], layouts: Mapping[str, str | Layout | None], labelled: Mapping[str, str],
     features: Mapping[str, tuple[str, ...]],
-) -> dict[str, Any]:  # fmt: skip
-    """Return a ``MatchedArray`` for each of the ``arrays`` that has names or labels.
+) -> dict[str, Argument]:  # fmt: skip
+    """Return those of the open ``arrays`` that have names or labels, ``matched``.
 
     ``labelled`` has, for each array, the letters of the axes that must match those of the first array. ``features``
     names what the last one or two axes of each array hold. If such an axis has the same labels as an earlier axis of
     the same feature, it is reordered to match that axis. Letters are those of layouts: "d" is the last axis of the
     features, and "n" the one before it.
     """
-    axes_by_name = {name: _axes_of(array, name, layouts[name]) for name, array in arrays.items()}
+    axes_by_name = {name: _axes_of(array, layouts[name]) for name, array in arrays.items()}
     first_name, first_axes = next(iter(axes_by_name.items()))
     if layouts[first_name] is None:  # choose its axes by their names; there are no keys to compare with
         _choose_query_axes(first_axes, first_axes)
@@ -157,7 +158,7 @@ def match_rows(
                 earlier_axes[feature].append((name, labels))
         if axes.letters:  # an array without names or labels has none
             positions = {letter: order for letter, order in orders.items() if order is not None}
-            matched[name] = MatchedArray(arrays[name], Layout(axes.letters), positions)
+            matched[name] = arrays[name].matched(Layout(axes.letters), positions)
     return matched
 
 
@@ -182,11 +183,11 @@ def _feature_order(labels: Any, argument: str, feature: str, earlier: list[tuple
     return None
 
 
-def match_parameters(mask_or_score: Any, q: Any, k: Any, v: Any, layout: str | None) -> Any:
-    """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
+def match_parameters(mask_or_score: Any, inputs: Mapping[str, Argument], layout: str | None) -> Any:
+    """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of the open q, k and v."""
     if recipe_of(mask_or_score) is None:
         return mask_or_score
-    axes = _axes_of_inputs(q, k, v, layout)
+    axes = _axes_of_inputs(inputs, layout)
     values = nested_operands([mask_or_score])
     # By the id of each value: whether it serves transposed, or not, or both.
     uses: dict[int, set[bool]] = defaultdict(set, {id(mask_or_score): {False}})
@@ -201,31 +202,31 @@ def match_parameters(mask_or_score: Any, q: Any, k: Any, v: Any, layout: str | N
     return rebuilt[id(mask_or_score), False]
 
 
-def match_transposed_mask(array: Any, q: Any, k: Any, v: Any, layout: str | None) -> MatchedArray | None:
+def match_transposed_mask(array: Argument, inputs: Mapping[str, Argument], layout: str | None) -> Argument | None:
     """Return the array of a transposed mask with a row for each query, if its labels reorder it; otherwise None."""
-    pairs = _axes_of(array, "mask", None)
+    pairs = _axes_of(array, None)
     if not pairs.letters:
         return None
     pairs.letters = pairs.letters.translate(str.maketrans("nd", "dn"))
-    positions = _match_labels(_axes_of_inputs(q, k, v, layout) | {"mask": pairs}, "mask")
-    return MatchedArray(array, Layout(pairs.letters), positions) if positions else None
+    positions = _match_labels(_axes_of_inputs(inputs, layout) | {"mask": pairs}, "mask")
+    return array.matched(Layout(pairs.letters), positions) if positions else None
 
 
-def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
+def compare_head_labels(array: Any, argument: str, inputs: Mapping[str, Argument], layout: str | None) -> None:
     """Raise ArgumentError if a vector with a value for each head has labels that contradict those of q and k."""
-    compare_parameters([Parameter(argument, kept_axes(array, argument), ("qh",))], q, k, None, layout)
+    compare_parameters([Parameter(argument, kept_axes(array, argument), ("qh",))], inputs, layout)
 
 
-def compare_parameters(parameters: list[Parameter], q: Any, k: Any, v: Any, layout: str | None) -> None:
+def compare_parameters(parameters: list[Parameter], inputs: Mapping[str, Argument], layout: str | None) -> None:
     """Raise ArgumentError if the labels of ``parameters`` contradict those of the inputs."""
-    axes = _axes_of_inputs(q, k, v, layout)
+    axes = _axes_of_inputs(inputs, layout)
     for parameter in parameters:
         _compare(parameter, axes)
 
 
-def _axes_of_inputs(q: Any, k: Any, v: Any, layout: str | None) -> dict[str, _Axes]:
+def _axes_of_inputs(inputs: Mapping[str, Argument], layout: str | None) -> dict[str, _Axes]:
     """Return the axes of q, k and v by name, with the letters that a call gives them."""
-    axes = {"q": _axes_of(q, "q", layout), "k": _axes_of(k, "k", layout), "v": _axes_of(v, "v", layout)}
+    axes = {name: _axes_of(inputs[name], layout) for name in "qkv"}
     if layout is None:
         _choose_query_axes(axes["q"], axes["k"])
     axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
@@ -276,13 +277,13 @@ def _rebuild(
         return arguments["operand"]
     if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
         # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
-        ids = arguments["query_ids"]
+        ids = describe_argument(arguments["query_ids"])
         key_labels = axes["k"].labels_of("n")
-        if any(permutation(labels, key_labels) is not None for labels in describe_argument(ids).indexes):
-            arguments["key_ids"] = ids
+        if any(permutation(labels, key_labels) is not None for labels in ids.indexes):
+            arguments["key_ids"] = ids.given
         else:  # both sides follow the queries of the call
             is_transposed = False
-            _compare_with_values(next(reversed(describe_argument(ids).indexes), None), "query_ids", "kn", axes)
+            _compare_with_values(next(reversed(ids.indexes), None), "query_ids", "kn", axes)
     for name, partners in recipe.partners.items():
         array: Any = arguments.get(name)
         if not (has_labels(array) and array.ndim):
@@ -290,10 +291,8 @@ def _rebuild(
         partners = partners[-array.ndim :]
         if is_transposed:
             partners = _transposed(partners)
-        if recipe.by_position:
-            arguments[name] = _compared(array, name, partners, axes)
-        else:
-            arguments[name] = _aligned(array, name, partners, axes)
+        match = _compared if recipe.by_position else _aligned
+        arguments[name] = match(describe_argument(array, name), partners, axes)
     return recipe.function(**arguments)
 
 
@@ -310,36 +309,33 @@ def _compare(parameter: Parameter, axes: Mapping[str, _Axes]) -> None:
         # q and k share all axes but the tokens, and some arguments have a value for each key head.
         for name in partner[0] if letter == "n" else "qk":
             input_axis = Axis(axes[name].name_of(letter), axes[name].labels_of(letter))
-            if axis.labels is not None and input_axis.labels is not None and len(axis.labels) == len(input_axis.labels):
+            if axis.is_comparable_with(input_axis):
                 remedy = Phrase.of(_REORDERING)
                 check_labels(axis, input_axis, parameter.argument, name, remedy, of_features=letter == "d")
                 break
 
 
-def _compared(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
+def _compared(array: Argument, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
     """Return the values of a small labelled array as they are. Raises ArgumentError if its labels contradict that."""
-    names = describe_argument(array).dimensions or [None] * array.ndim
-    own_axes = [Axis(*pair) for pair in zip(names, describe_argument(array).indexes, strict=True)]
-    _compare(Parameter(argument, own_axes, partners), axes)
-    return describe_argument(array, argument).values()
+    _compare(Parameter(array.role, axes_of(array), partners), axes)
+    return array.values()
 
 
-def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
+def _aligned(array: Argument, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
     """Return the values of a small labelled array, with each axis in the order of its partner in ``partners``."""
-    if describe_argument(array).dimensions == tuple(
-        axes[partner[0]].name_of(partner[1]) for partner in reversed(partners)
-    ):
-        array = array.T
-    values = describe_argument(array, argument).values()
-    indexes = describe_argument(array).indexes
-    for axis, (labels, partner) in enumerate(zip(indexes, partners, strict=True)):
+    argument = array.role
+    reversed_names = tuple(axes[partner[0]].name_of(partner[1]) for partner in reversed(partners))
+    if array.dimensions == reversed_names:
+        array = describe_argument(array.given.T, argument)
+    values = array.values()
+    for axis, (labels, partner) in enumerate(zip(array.indexes, partners, strict=True)):
         _compare_with_values(labels, argument, partner, axes)
         name = partner[0]
         letter = partner[1]
         if letter != "n" and _yields_to_keys(labels, axes[name].labels_of(letter), axes["k"].labels_of(letter)):
             name = "k"  # q and k share all axes but the tokens
         # If the partner is from xarray or a file, the default index of pandas gives positions, not labels.
-        if is_frame(array) and axes[name].names and are_positions(labels):
+        if is_frame(array.given) and axes[name].names and are_positions(labels):
             continue
         indices = _reordering(labels, axes[name].labels_of(letter), argument, name + letter)
         if indices is not None:
@@ -356,11 +352,12 @@ def _yields_to_keys(labels: Any, query_labels: Any, key_labels: Any) -> bool:
     return permutation(labels, key_labels) is not None
 
 
-def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
-    """Return the axes of an input; empty ones if it has no names or labels."""
-    described = describe_argument(array, argument)
-    described.check_open()
-    if isinstance(array, DiskArray) and array.stored.has_parts:
+def _axes_of(described: Argument, layout: str | Layout | None) -> _Axes:
+    """Return the axes of an open input; empty ones if it has no names or labels, or is matched already."""
+    array, argument = described.given, described.role
+    if described.is_matched:
+        return _Axes()
+    if described.stored is not None and described.stored.has_parts:
         return _axes_of_parts(array, argument, layout)
     if library_of(array) == "netCDF4" and len(joined_variables(array)) > 1:
         check_joined_variables(joined_variables(array), argument)

@@ -20,9 +20,13 @@ class Axis(NamedTuple):
     name: Any = None
     labels: Any = None
 
+    def is_comparable_with(self, other: Axis) -> bool:
+        """Whether both have labels, and equally many."""
+        return self.labels is not None and other.labels is not None and len(self.labels) == len(other.labels)
+
 
 def axes_of(array: Any) -> list[Axis]:
-    """Return each axis of ``array``; no axes if it has neither names nor labels."""
+    """Return each axis of ``array``, or of its record; no axes if it has neither names nor labels."""
     argument = describe_argument(array)
     names = argument.dimensions
     if not names:
@@ -38,7 +42,7 @@ def check_labels(
 
     Axes without labels, or of different lengths, are not compared. A ``remedy`` replaces the usual advice.
     """
-    if axis.labels is None or partner_axis.labels is None or len(axis.labels) != len(partner_axis.labels):
+    if not axis.is_comparable_with(partner_axis):
         return
     if _is_default_index(axis, partner_axis) or _is_default_index(partner_axis, axis):
         return

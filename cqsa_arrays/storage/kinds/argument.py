@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Real
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -33,6 +33,7 @@ from ..libraries.sliced import (
     sliceable,
 )
 from ..libraries.wrappers import mask_of, nested_arrays, unit_of
+from ..lookup.inspection import Locking
 from ..metadata.conventions import library_of, owner_of_attributes
 from ..metadata.encoding import STORING_LIBRARIES, UnappliedType, encoding_of, unapplied_type
 from ..metadata.tensors import refuse_unreadable
@@ -41,6 +42,7 @@ from ..opening.disk_array import DiskArray
 from ..sources.box_source import BoxSource, decoded_boxes
 from ..sources.converted import decoded
 from ..sources.source import TokenSource
+from ..sources.stored_array import StoredArray
 from .memory import as_array, is_plain, memory_boxes, memory_source, name_of_map, refuse_file_names, refuse_mask
 
 Positions = Mapping[str, np.ndarray]
@@ -50,16 +52,32 @@ _STORING_LIBRARIES = frozenset(
 )
 
 
+class FileOptions(Protocol):
+    """The options of a call that say how to open a file."""
+
+    @property
+    def locking(self) -> Locking: ...
+    @property
+    def follow_links(self) -> bool: ...
+
+
 @dataclass(frozen=True, eq=False)
 class Argument:
     """What the user has ``given`` for the argument ``role``, which errors name. Nothing is read until it is asked for.
+
+    Once its axes are ``matched`` to those of other inputs, it has a ``layout``. ``positions`` then has the indices to
+    read along each axis that its labels reorder, by the letter of the axis.
 
     This class serves arrays that share their memory or take NumPy's slices, and refuses what is no array.
     """
 
     given: Any
     role: str = "array"
+    layout: Layout | None = None
+    positions: Positions | None = None
 
+    is_name: ClassVar[bool] = False
+    is_patches: ClassVar[bool] = False
     # Whether an attribute of the stored array may state its layout.
     may_state_layout: ClassVar[bool] = False
     # Whether ``given[...]`` selects by position, as in NumPy.
@@ -79,7 +97,29 @@ class Argument:
         """Raise ArgumentError if its values are not simply its stored elements; StorageError if it cannot be read."""
         refuse_mask(self.given, self.role)
 
+    def opened(self, layout: str | Layout | None, options: FileOptions) -> Argument:
+        """Return the array that it names, in this ``layout``, or else itself. Raises ArgumentError or StorageError."""
+        self.check_open()
+        return self
+
     # ---- its axes
+
+    @property
+    def is_matched(self) -> bool:
+        return self.layout is not None
+
+    def matched(self, layout: Layout, positions: Positions | None = None) -> Argument:
+        """Return it with its axes settled, whatever the layout of the call."""
+        return replace(self, layout=layout, positions=positions)
+
+    def joined_in(self, layout: Layout) -> Argument:
+        """Return it with any parts joined along the tokens of ``layout``."""
+        return self
+
+    @property
+    def cells(self) -> Argument:
+        """The array of which it is the patches, or else itself."""
+        return self
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -165,6 +205,35 @@ class Argument:
     # ---- where its elements come from
 
     @property
+    def is_plain(self) -> bool:
+        """Whether it is an array in memory whose axes and elements mean what they do in NumPy."""
+        return self.layout is None and is_plain(self.given)
+
+    @property
+    def is_on_gpu(self) -> bool:
+        return is_on_gpu(self.given)
+
+    @property
+    def stored(self) -> StoredArray | None:
+        """Its files, parts and packing, if this package has opened it."""
+        return None
+
+    @property
+    def locking(self) -> Locking:
+        """How these files are locked."""
+        return None
+
+    @property
+    def label(self) -> str:
+        """Its name in messages about its elements."""
+        return "the array" if self.stored is None else self.stored.label
+
+    @property
+    def identity(self) -> Hashable:
+        """A value that is equal for the arguments of a call that are one array."""
+        return id(self.given) if self.stored is None else self.stored
+
+    @property
     def is_computed(self) -> bool:
         """Whether a slice of it may be computed, rather than read from a file or from memory."""
         return library_of(self.given) not in _STORING_LIBRARIES
@@ -196,15 +265,18 @@ class Argument:
 
     # ---- reading
 
-    def tokens(self, layout: str | Layout | None = None, positions: Positions | None = None) -> TokenSource:
-        """Open its tokens. ``layout`` defaults to its own, or to the usual one for its rank. Only lists are copied.
+    def tokens(self, layout: str | Layout | None = None) -> TokenSource:
+        """Open its tokens as they are matched, or else in ``layout``. That defaults to its own, or to the usual one.
 
-        ``positions`` has the indices to read along each axis that its ``indexes`` reorder. Raises ArgumentError for
-        scalars, GPU arrays if CuPy is not installed, elements that are not real numbers, and layouts that do not fit.
+        Only lists are copied. Raises ArgumentError for scalars, GPU arrays if CuPy is not installed, elements that are
+        not real numbers, and layouts that do not fit.
 
         >>> Argument(np.zeros((2, 100, 64), "float32"), "q").tokens().shape
         (1, 2, 100, 64)
         """
+        return self._open_tokens(self.layout or layout)
+
+    def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         array, role = self.given, self.role
         if not self._is_sliced():
             return memory_source(as_array(array, role), role, layout)
@@ -212,7 +284,7 @@ class Argument:
         layout = self._layout_of_slices(rank, layout)
         check_backing_datasets(array, role)
         dtype = element_dtype(element_type(array, role), role)
-        source = SlicedSource(array, dtype, parse_layout(layout, rank, role), role, positions=positions)
+        source = SlicedSource(array, dtype, parse_layout(layout, rank, role), role, positions=self.positions)
         return decoded(source, encoding_of(array, dtype, role), role)
 
     def _is_sliced(self) -> bool:

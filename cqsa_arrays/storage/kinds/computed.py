@@ -12,7 +12,7 @@ from ..base.layout import Layout
 from ..metadata.conventions import library_of, owner_of_attributes
 from ..metadata.encoding import UnappliedType, unapplied_type
 from ..sources.source import SourceMaker, TokenSource
-from .argument import Argument, Positions
+from .argument import Argument
 
 
 class DaskArray(Argument):
@@ -42,6 +42,6 @@ class MadeSource(Argument):
     def accepts(given: Any) -> bool:
         return isinstance(given, SourceMaker)
 
-    def tokens(self, layout: str | Layout | None = None, positions: Positions | None = None) -> TokenSource:
+    def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         source: TokenSource = self.given.source(self.role, layout)
         return source

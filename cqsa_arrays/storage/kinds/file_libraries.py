@@ -17,7 +17,7 @@ from ..metadata.netcdf import is_short
 from ..sources.box_source import BoxSource
 from ..sources.source import TokenSource
 from ..zarr import store as zarr_store
-from .argument import InLibraryFile, Positions
+from .argument import InLibraryFile
 from .hdf5 import Hdf5Dataset
 
 
@@ -56,10 +56,10 @@ class H5netcdfVariable(NetcdfVariable):
         super().check_comparable()
         missing_marks(self.given, self.role)  # raises if it is packed: its dtype is not that of its values
 
-    def tokens(self, layout: str | Layout | None = None, positions: Positions | None = None) -> TokenSource:
+    def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         self.check_open()
         if not self._is_read_as_hdf5:
-            return super().tokens(layout, positions)
+            return super()._open_tokens(layout)
         axes = parse_layout(layout, self.given.ndim, self.role)
         return Hdf5Dataset(dataset_behind(self.given), self.role).tokens(axes)
 

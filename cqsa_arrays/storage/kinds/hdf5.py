@@ -30,7 +30,7 @@ from ..sources.converted import decoded
 from ..sources.flags import refuse_flags
 from ..sources.source import TokenSource
 from ..sources.stored_array import place_of, refuse_reversed_array
-from .argument import InLibraryFile, Positions, has_integers, not_in_a_file
+from .argument import InLibraryFile, has_integers, not_in_a_file
 
 
 class Hdf5View(InLibraryFile):
@@ -163,7 +163,7 @@ class Hdf5Dataset(Hdf5View):
             check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
         return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
 
-    def tokens(self, layout: str | Layout | None = None, positions: Positions | None = None) -> TokenSource:
+    def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         from ..h5.chunked import ChunkedSource
         from ..h5.stored import inspect
 

@@ -22,7 +22,7 @@ from ..libraries.sliced import is_frame
 from ..metadata.conventions import is_read_by_xarray, library_of, zero_fill_attributes
 from ..sources.box_source import BoxSource
 from ..sources.source import TokenSource
-from .argument import Argument, Positions
+from .argument import Argument
 
 # A longer coordinate without an index is not loaded, because it would take memory outside the budget.
 MAX_LOADED_LABELS = 1 << 20
@@ -41,9 +41,9 @@ class LabelledArray(Argument):
     def has_indexes(self) -> bool:
         return has_labels(self.given)  # a Variable of xarray has none
 
-    def tokens(self, layout: str | Layout | None = None, positions: Positions | None = None) -> TokenSource:
-        source = labelled_source(self.given, self.role, layout, positions) if self.has_indexes else None
-        return super().tokens(layout, positions) if source is None else source
+    def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
+        source = labelled_source(self.given, self.role, layout, self.positions) if self.has_indexes else None
+        return super()._open_tokens(layout) if source is None else source
 
     def boxes(self, *, expects_gaps: bool = False) -> BoxSource:
         labelled = labelled_values(self.given, self.role) if self.has_indexes else None

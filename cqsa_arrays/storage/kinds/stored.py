@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import IO, Any
 
 import numpy as np
 
+from ...system.errors import ArgumentError
 from .. import flat
 from ..base.archives import open_data
 from ..base.dtypes import element_dtype
@@ -20,7 +23,7 @@ from ..coordinates.stored_labels import StoredLabels
 from ..flat.array import FlatArray
 from ..libraries.sliced import LazyArray
 from ..libraries.wrappers import unit_of
-from ..lookup.inspection import array_names, opened
+from ..lookup.inspection import Locking, array_names, opened
 from ..metadata.dataset_storage import is_virtual
 from ..metadata.encoding import UnappliedType
 from ..opening.disk_array import DiskArray
@@ -31,9 +34,9 @@ from ..parts.patterns import is_pattern
 from ..sources.box_source import BoxSource
 from ..sources.flags import refuse_boolean_parts, refuse_flags
 from ..sources.source import TokenSource
-from ..sources.stored_array import HDF5_KINDS, JOINED, refuse_reversed_array
+from ..sources.stored_array import HDF5_KINDS, JOINED, StoredArray, refuse_reversed_array
 from ..zarr import store as zarr_store
-from .argument import Argument, Positions, distinct_units, has_integers
+from .argument import Argument, FileOptions, distinct_units, has_integers
 from .file_libraries import ZarrArray
 from .hdf5 import Hdf5Dataset
 
@@ -54,6 +57,9 @@ class OpenedArray(Argument):
 
     def check_comparable(self) -> None:
         self._array.check_axes(self.role)
+
+    def joined_in(self, layout: Layout) -> Argument:
+        return replace(self, given=self._array.in_layout(layout))
 
     @property
     def dimensions(self) -> tuple[Any, ...] | None:
@@ -88,10 +94,18 @@ class OpenedArray(Argument):
         return {file.unapplied_type for file in self._array.stored.files}
 
     @property
+    def stored(self) -> StoredArray:
+        return self._array.stored
+
+    @property
+    def locking(self) -> Locking:
+        return self._array.locking
+
+    @property
     def is_computed(self) -> bool:
         return False
 
-    def tokens(self, layout: str | Layout | None = None, positions: Positions | None = None) -> TokenSource:
+    def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         array, role = self._array, self.role
         element_dtype(array.dtype, role)
         refuse_flags(array.stored, role)
@@ -125,11 +139,21 @@ class OpenedArray(Argument):
 
 
 class Name(Argument):
-    """The name of a small array in a file. A call opens the names of its inputs itself, with its own options."""
+    """The name of an array in a file. That of an input is ``opened`` with the options of its call."""
+
+    is_name = True
 
     @staticmethod
     def accepts(given: Any) -> bool:
         return isinstance(given, (str, os.PathLike))
+
+    def opened(self, layout: str | Layout | None, options: FileOptions) -> Argument:
+        reference = os.fspath(self.given)
+        check_local(reference, self.role)
+        array = named_dataset(
+            reference, layout=layout, argument=self.role, locking=options.locking, follow_links=options.follow_links
+        )
+        return OpenedArray(array, self.role)
 
     @property
     def units(self) -> list[Any]:
@@ -211,6 +235,21 @@ class Name(Argument):
             from ..h5.links import find
 
             yield Hdf5Dataset(find(file, name, self.role), self.role)
+
+
+def check_local(path: str, argument: str) -> None:
+    """Raise ArgumentError for a URL, and for a path that only a shell would expand."""
+    if not isinstance(path, str) or os.path.lexists(path.partition("/")[0]):
+        return
+    if path.startswith("~/"):
+        sentence = f"the path {path!r} begins with ~, which is not expanded"
+        remedy = f"Pass {os.path.expanduser(path)!r}."
+        raise ArgumentError(argument, repr(path), "a path without ~", remedy, sentence=sentence)
+    if re.match(r"(https?|ftp|s3|gs|gcs|az|abfs|hdfs|hf)://", path):
+        remedy = "Open it with zarr or xarray and pass the array, or download the file."
+        if argument == "out":
+            remedy = "Write a local file, and upload it afterwards."
+        raise ArgumentError(argument, f"the URL {path!r}", "a local path", remedy)
 
 
 def joined_along_tokens(array: DiskArray, argument: str) -> DiskArray:

@@ -31,9 +31,10 @@ from support.cases.edited_inputs import (
     unsampled_token,
     values,
 )
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.durable import InputWatch, describe_inputs
 from cqsa_arrays.durable.provenance import watch
 from cqsa_arrays.durable.provenance.hash_cost import cheap_to_hash
@@ -257,7 +258,7 @@ def test_a_store_whose_chunks_no_commit_lists_is_compared_at_the_end(monkeypatch
 def test_what_is_cheap(shape, window, device, is_cheap):
     x = np.broadcast_to(np.zeros(shape[-1], "f4"), shape)
     mask = None if window is None else cqsa.window(window, window)
-    request = Request(q=x, k=x, v=x, mask=mask, out="out.h5", device="cpu", dry_run=True)
+    request = attention_request(q=x, k=x, v=x, mask=mask, out="out.h5", device="cpu", dry_run=True)
     with prepared(request) as job:
         known = describe_inputs(job.inputs, "out.h5", given={})
         names = cheap_to_hash(known, job.inputs.named, [replace(job.plan, device=device)])

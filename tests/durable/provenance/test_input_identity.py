@@ -26,9 +26,10 @@ from support.cases.input_cases import (
     stopped,
     touch,
 )
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.storage.integrity.content import BLOCKS
@@ -340,7 +341,7 @@ def test_a_long_look_at_the_inputs_can_be_stopped(here) -> None:
     make(CASE)
     options = cqsa.Options(durable=True, check_inputs="full")
     q, k, v = (f"qkv.h5:/{name}" for name in "qkv")
-    request = Request(q=q, k=k, v=v, out="out.h5", device="cpu", options=options)
+    request = attention_request(q=q, k=k, v=v, out="out.h5", device="cpu", options=options)
     with prepared(request) as job, pytest.raises(cqsa.JobStopped, match="interrupted"):
         run_share(job, Share(), Late())
     assert os.listdir() == ["qkv.h5"]

@@ -7,9 +7,9 @@ from itertools import count
 
 import numpy as np
 import pytest
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.request import Request
 from cqsa_arrays.distributed import cluster
 from cqsa_arrays.durable import ending, opening, status
 from cqsa_arrays.durable.records import folder, versions
@@ -109,6 +109,6 @@ def test_a_disk_that_accepts_no_byte(call, monkeypatch):
 def test_a_cluster_whose_tasks_do_nothing(monkeypatch):
     np.save("x.npy", X)
     monkeypatch.setattr(cluster, "_take_lane", always(None))
-    request = Request(q="x.npy", k="x.npy", v="x.npy", out="out.h5", options=cqsa.Options(durable=True))
+    request = attention_request(q="x.npy", k="x.npy", v="x.npy", out="out.h5", options=cqsa.Options(durable=True))
     with pytest.raises(cqsa.StorageError, match="20 rounds of tasks"):
         cluster.attend_on(lambda task, arguments, *_: [task(*arguments)], request, cluster.Copies(None), retries=0)

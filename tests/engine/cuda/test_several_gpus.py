@@ -13,6 +13,7 @@ from concurrent.futures import wait
 import numpy as np
 import pytest
 from support.cases.engine_cases import open_files_below
+from support.requests import attention_request
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
@@ -219,7 +220,9 @@ def test_the_same_call_where_there_are_more_gpus(gpus, files, caplog) -> None:
 def test_the_bytes_read_are_counted_once_as_the_plan_does(gpus, files, durable) -> None:
     np.save("x.npy", qkv(heads=1, tokens=2048)[0])
     options = Options(durable=durable, cover="rectangular")
-    with jobs.prepared(jobs.Request(q="x.npy", k="x.npy", v="x.npy", out="out.h5", device=TWO, options=options)) as job:
+    with jobs.prepared(
+        attention_request(q="x.npy", k="x.npy", v="x.npy", out="out.h5", device=TWO, options=options)
+    ) as job:
         read = (run_share(job, Share()).report if durable else compute(job)[1]).input_read_bytes
     assert read == 3 * 2048 * 8 * 4, "each GPU reads half of the queries, and all keys, which are also the values"
     assert read == lanes_read_bytes(job.plan.problem, job.plan.chosen, 2)

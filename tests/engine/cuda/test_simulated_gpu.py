@@ -21,12 +21,13 @@ import pytest
 from support.cases.planner_cases import keep_first_choice
 from support.cases.simulated_calls import exact
 from support.our_threads import ours_alive, running
+from support.requests import attention_request
 from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import lock, simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.operations.attention.reduction import Statistics
 from cqsa_arrays.planner.candidates import rectangular_candidate
@@ -95,7 +96,7 @@ def test_states_wait_where_the_plan_says(gpu, states, offset, tmp_path) -> None:
         call["options"] = replace(options, host_memory=plan.chosen.host_bytes - 1)
         plan = cqsa.plan(*arrays, memory=memory, **call)
     assert plan.chosen.states == states
-    with prepared(Request(q=arrays[0], k=arrays[1], v=arrays[2], memory=memory, **call)) as job:
+    with prepared(attention_request(q=arrays[0], k=arrays[1], v=arrays[2], memory=memory, **call)) as job:
         outputs, report = compute(job)
         out = outputs["out"]
     close(out, exact(*arrays, offset))
@@ -147,7 +148,7 @@ def test_statistics_on_the_host(gpu, cover, dtype, offset) -> None:
     arrays = qkv(2, 2, 900, 700, value_dim=8, dtype=dtype)
     mask = None if offset is None else cqsa.causal(offset)
     call = {"mask": mask, "device": "cuda", "options": Options(cover=cover)}
-    with prepared(Request(q=arrays[0], k=arrays[1], v=arrays[2], **call, reduction=Statistics())) as job:
+    with prepared(attention_request(q=arrays[0], k=arrays[1], v=arrays[2], **call, reduction=Statistics())) as job:
         names = [term.name for term in (*job.plan.chosen.terms, *job.plan.chosen.host_terms)]
     assert not {"output pieces", "page-locked output"} & set(names)
     stats = cqsa.statistics(*arrays, **call)

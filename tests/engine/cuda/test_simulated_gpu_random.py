@@ -11,11 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.simulated_calls import PLACES, exact
 from support.effort import examples
+from support.requests import attention_request
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statistics
 
@@ -67,7 +68,7 @@ def random_problems(draw) -> RandomProblem:
 def least_or_any(request: dict) -> int:
     """The smallest budget, or 0 where nothing is taken from the device."""
     try:
-        with prepared(Request(**request, memory=1)):
+        with prepared(attention_request(**request, memory=1)):
             return 0
     except cqsa.BudgetError as error:
         return int(re.search(r"Pass memory=(\d+)", str(error))[1])
@@ -87,7 +88,7 @@ def test_any_problem_is_exact_and_within_its_plan(one) -> None:
             "reduction": Statistics() if one.statistics else SoftmaxAttention(),
         }  # fmt: skip
         memory = max(1, int(one.room * least_or_any(request)))
-        with prepared(Request(**request, memory=memory)) as job:
+        with prepared(attention_request(**request, memory=memory)) as job:
             assert job.plan.memory_bytes <= memory
             outputs = compute(job)[0]
             # The simulator has no elementwise kernels, so the host finishes a state.

@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.kernels.cuda.probe import make_probe
 from cqsa_arrays.kernels.cuda.score import hook_of
@@ -34,7 +35,8 @@ SCORES = {
 
 def on_the_cpu(probe, visible):
     attention = replace(probe.attention, mask=Condition(FIRST_ARRAY))
-    request = Request(q=probe.q, k=probe.k, v=probe.v, attention=attention, mask_arrays=(visible,), device="cpu")
+    request = attention_request(q=probe.q, k=probe.k, v=probe.v, attention=attention, device="cpu")
+    request = request.with_arrays({"mask1": visible})
     with prepared(replace(request, reduction=Statistics())) as job:
         statistics = BlockStatistics(**compute(job)[0])
     return statistics.output(probe.q.dtype), statistics.lse()

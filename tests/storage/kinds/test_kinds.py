@@ -84,7 +84,8 @@ class LedgerKind(Argument):
 
     @property
     def _sliced(self):
-        return Argument(LazyArray(self.given.shape, self.given.dtype, self.given.look_up), self.role)
+        lazy = LazyArray(self.given.shape, self.given.dtype, self.given.look_up)
+        return Argument(lazy, self.role, self.layout, self.positions)
 
     @property
     def dimensions(self):
@@ -94,8 +95,8 @@ class LedgerKind(Argument):
     def indexes(self):
         return [] if self.given.row_names is None else [pd.Index(self.given.row_names), None]
 
-    def tokens(self, layout=None, positions=None):
-        return self._sliced.tokens(layout, positions)
+    def _open_tokens(self, layout):
+        return self._sliced.tokens(layout)
 
     def boxes(self, *, expects_gaps=False):
         return self._sliced.boxes(expects_gaps=expects_gaps)

@@ -16,6 +16,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
 from cqsa_arrays.calls.misread_values import misread_values
 from cqsa_arrays.distributed import attend
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.system.earlier_releases import Quirks
 
 RNG = np.random.default_rng(0)
@@ -127,7 +128,7 @@ def test_another_spelling_of_a_fill_value_is_missing_but_was_data_through_xarray
     write_variable("f4", np.where(IS_GAP, -99, COUNTS), MissingValue=np.float32(-99))
     v = xr.load_dataset("v.nc").v
     assert_read_as(v, EXPECTED)
-    assert "were read as data" in misread_values(v, "v", Quirks.of_version("0.10.9"))
+    assert "were read as data" in misread_values(describe_argument(v, "v"), "v", Quirks.of_version("0.10.9"))
 
 
 @pytest.mark.parametrize("attributes", [{}, {"nodata": -99}])

@@ -14,10 +14,11 @@ import numpy as np
 import pytest
 from support.cases.storage_files import normal, qkv
 from support.command_line import run_command
+from support.requests import attention_request
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import resumed, run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.durable.ending import was_finished
@@ -193,7 +194,10 @@ def test_an_unfinished_job_remembers(inputs, capsys, said_by):
     locking = False if said_by == "option" else None
     options = Options(durable=True, locking=locking, checkpoint=0, cover="cqs", chunks=7, threads=1)
     with locked(inputs):
-        with prepared(Request(q=q, k=k, v=v, out="out.h5", options=options)) as job, pytest.raises(JobStopped):
+        with (
+            prepared(attention_request(q=q, k=k, v=v, out="out.h5", options=options)) as job,
+            pytest.raises(JobStopped),
+        ):
             run_share(job, Share(), StopSoon())
         assert run_command(capsys, "status", "out.h5", "--json").code == 0
         with locked(Path("out.h5.part")):

@@ -3,10 +3,11 @@
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share
 from cqsa_arrays.verification.recomputation import compare_with_device
+from support.requests import attention_request
 
 
 def dense(q, k, v, seen=True, bias=0.0):
@@ -33,7 +34,7 @@ def assert_close(out, expected, tolerance=2e-5):
 def stop_job(q, k, v, **arguments):
     """Leave an unfinished job of out.h5."""
     options = cqsa.Options(durable=True, lanes=2, chunks=3, check_inputs="full")
-    with prepared(Request(q=q, k=k, v=v, **arguments, out="out.h5", options=options)) as job:
+    with prepared(attention_request(q=q, k=k, v=v, **arguments, out="out.h5", options=options)) as job:
         assert run_share(job, Share(most_lanes=1)).left
 
 

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.prepare import Request, prepared
+from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner import patch_boxes, spare, streaming
@@ -23,6 +23,7 @@ from cqsa_arrays.storage.grids.source import copyable_patches
 from cqsa_arrays.storage.sources.converted import ConvertedSource
 from cqsa_arrays.system.workers import reusable_workers
 from support.cases.patch_cases import random_patches
+from support.requests import attention_request
 
 STORED_TYPES = ["u1", "u2", ">i2", "i4", "u8", "f2", "f4", ">f4", "f8", ml_dtypes.bfloat16]
 ROW_TYPES = ["float16", "bfloat16", "float32", "float64"]
@@ -173,7 +174,7 @@ def check_resumed_job(job, box_bytes):
     for before, after in (0, box_bytes), (box_bytes, 0):
         with (
             boxes_of_at_most(before) as early_blocks,
-            prepared(Request(**job)) as begun,
+            prepared(attention_request(**job)) as begun,
             pytest.raises(cqsa.JobStopped),
         ):
             run_share(begun, Share(), StopAt(3))
