@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from ..scoring.ranges import Range
 from .resident import Resident
 from .schedule import BEGIN, Position, Work
 from .statefile import StateFile
@@ -30,9 +29,6 @@ class Checkpoint(Protocol):
     def done(self, work: Work) -> None:
         """Record that ``work`` was submitted. It lies before the next position."""
 
-    def finished(self, group: int, rows: Range) -> None:
-        """Record that ``rows`` of all heads of group number ``group`` were passed to the results."""
-
 
 class NoCheckpoint:
     """A checkpoint that saves nothing, for runs that cannot be resumed."""
@@ -44,9 +40,6 @@ class NoCheckpoint:
         """Nothing to do."""
 
     def done(self, work: Work) -> None:
-        """Nothing to do."""
-
-    def finished(self, group: int, rows: Range) -> None:
         """Nothing to do."""
 
 

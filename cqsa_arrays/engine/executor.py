@@ -107,7 +107,6 @@ def run(
                 with span("finish rows"):
                     for rows in schedule.cover_of(work.group.index).finished_by(work.ends_task):
                         resident.take(work.group, rows)
-                        checkpoint.finished(work.group.index, rows)
             elif work.ends_group:  # lanes share rows: leave the states in the file, for the merge
                 resident.synchronize()
                 resident.save()
