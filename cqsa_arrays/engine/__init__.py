@@ -2,8 +2,7 @@
 
 from ..storage.sources.inputs import Inputs
 from .allocation import is_gpu_available, make_ready
-from .checkpoint import Checkpoint
 from .executor import RunReport, run
 from .lanes import run_lanes
-from .progress import Progress, ProgressBar, ProgressLines, Silent, progress_of_call
+from .progress import Progress, ProgressBar, Silent, progress_of_call
 from .results import OutputResults

@@ -5,15 +5,12 @@ from __future__ import annotations
 from typing import Protocol
 
 from .resident import Resident
-from .schedule import BEGIN, Position, Work
+from .schedule import Position, Work
 from .statefile import StateFile
 
 
 class Checkpoint(Protocol):
-    """Receives the position of a run from the executor, and saves it if the job can be resumed.
-
-    A run that cannot be resumed uses ``NoCheckpoint``.
-    """
+    """Receives the position of a run from the executor, and saves it if the job can be resumed."""
 
     @property
     def start(self) -> Position:
@@ -28,19 +25,3 @@ class Checkpoint(Protocol):
 
     def done(self, work: Work) -> None:
         """Record that ``work`` was submitted. It lies before the next position."""
-
-
-class NoCheckpoint:
-    """A checkpoint that saves nothing, for runs that cannot be resumed."""
-
-    start = BEGIN
-    states: StateFile | None = None
-
-    def reached(self, position: Position, resident: Resident) -> None:
-        """Nothing to do."""
-
-    def done(self, work: Work) -> None:
-        """Nothing to do."""
-
-
-NO_CHECKPOINT = NoCheckpoint()

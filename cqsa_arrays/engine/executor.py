@@ -20,7 +20,7 @@ from ..storage.writing.cache_space import release_heads_before
 from ..system.trace import span
 from .ahead import ReadAhead
 from .allocation import allocate
-from .checkpoint import NO_CHECKPOINT, Checkpoint
+from .checkpoint import Checkpoint
 from .pace import Pace, parts
 from .progress import Progress
 from .results import OutputResults
@@ -58,12 +58,7 @@ class RunReport:
 
 
 def run(
-    plan: Plan,
-    inputs: Inputs,
-    results: OutputResults,
-    progress: Progress,
-    checkpoint: Checkpoint = NO_CHECKPOINT,
-    lane: int = 0,
+    plan: Plan, inputs: Inputs, results: OutputResults, progress: Progress, checkpoint: Checkpoint, lane: int
 ) -> RunReport:
     """Compute one lane of ``plan`` and pass each row to ``results`` once it has seen all of its keys.
 

@@ -25,12 +25,11 @@ from ..storage.sources.inputs import Inputs
 from ..system.maps import allocate
 from ..system.ordered import results_in_order
 from ..system.workers import Pool
-from .checkpoint import NoCheckpoint
 from .executor import RunReport, run
 from .progress import Progress
 from .resident import Resident
 from .results import OutputResults
-from .schedule import Position
+from .schedule import BEGIN, Position, Work
 from .statefile import StateFile
 from .states import scratch_file
 
@@ -38,8 +37,10 @@ from .states import scratch_file
 StatesOf = Callable[[Group, Range, np.ndarray], Iterator[None]]
 
 
-class _Lane(NoCheckpoint):
-    """A checkpoint that provides the file in which a lane leaves its states, if any, and ends it on request."""
+class _Lane:
+    """A ``Checkpoint`` that saves nothing. It has the lane's file of states, if any, and ends the lane on request."""
+
+    start = BEGIN
 
     def __init__(self, states: StateFile | None, cancelled: threading.Event) -> None:
         self.states = states
@@ -48,6 +49,9 @@ class _Lane(NoCheckpoint):
     def reached(self, position: Position, resident: Resident) -> None:
         if self._cancelled.is_set():
             raise CancelledError
+
+    def done(self, work: Work) -> None:
+        """Nothing to do."""
 
 
 def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Progress) -> RunReport:

@@ -280,7 +280,7 @@ def test_attention_names_the_device_if_cuda_reports_an_error(monkeypatch):
 def test_progress_reaches_all_pairs(monkeypatch):
     """The executor tells of every pair once, although it runs ahead of the device."""
     from cqsa_arrays.calls.prepare import prepared
-    from cqsa_arrays.engine import executor
+    from cqsa_arrays.engine import run_lanes
 
     class Counter:
         pairs = 0
@@ -297,7 +297,7 @@ def test_progress_reaches_all_pairs(monkeypatch):
         out, counter = np.empty(q.shape, "f2"), Counter()
         with prepared(attention_request(q=q, k=k, v=v, out=out, memory=least_bytes(q, k, v, **call), **call)) as job:
             sink = ArraySink({"out": out})
-            report = executor.run(job.plan, job.inputs, OutputResults(job.plan.problem, sink, 1, 1, None), counter)
+            report = run_lanes(job.plan, job.inputs, OutputResults(job.plan.problem, sink, 1, 1, None), counter)
         assert counter.pairs == job.plan.problem.pairs
         assert report.input_read_bytes >= q.nbytes + k.nbytes + v.nbytes
 

@@ -10,7 +10,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from cqsa_arrays.engine import Inputs, OutputResults, executor
+from cqsa_arrays.engine import Inputs, OutputResults, RunReport, run_lanes
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statistics
 from cqsa_arrays.planner import Budget, Group, Machine, Operand, Plan, Problem, Rates, Result
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
@@ -230,12 +230,12 @@ class Case:
         batches, heads = key_heads or self.k.shape[:2]
         return batches, heads * self.problem.heads_per_key
 
-    def run(self, plan, progress=None, block_rows=50) -> tuple[CountingSink, executor.RunReport]:
+    def run(self, plan, progress=None, block_rows=50) -> tuple[CountingSink, RunReport]:
         """The rows in a counting sink, each written once, and the report."""
         sink = CountingSink(self.rows_shape, self.v.shape[3], self.compute)
         accumulator = np.full((*self.rows_shape, self.v.shape[3]), np.nan, self.compute) if self.holds_states else None
         with closing(OutputResults(plan.problem, sink, block_rows, self.threads, accumulator)) as results:
-            report = executor.run(plan, self.inputs, results, progress or Counter())
+            report = run_lanes(plan, self.inputs, results, progress or Counter())
         if plan.states_in_result:  # rows are divided where they lie and never written
             assert (sink.out_times == 0).all()
             sink.out[...] = accumulator
@@ -246,7 +246,7 @@ class Case:
     def statistics(self, plan):
         statistics, results = statistics_results(plan.problem)
         with closing(results):
-            executor.run(plan, self.inputs, results, Counter())
+            run_lanes(plan, self.inputs, results, Counter())
         return statistics
 
     def check(self, sink) -> None:
