@@ -8,7 +8,8 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
+from operator import add
 
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
@@ -47,14 +48,7 @@ class RunReport:
         return self.flops / max(self.elapsed_s, 1e-9)
 
     def __add__(self, other: RunReport) -> RunReport:
-        return RunReport(
-            elapsed_s=self.elapsed_s + other.elapsed_s,
-            flops=self.flops + other.flops,
-            input_read_bytes=self.input_read_bytes + other.input_read_bytes,
-            state_moved_bytes=self.state_moved_bytes + other.state_moved_bytes,
-            computed_pairs=self.computed_pairs + other.computed_pairs,
-            busy_s=self.busy_s + other.busy_s,
-        )
+        return RunReport(*map(add, astuple(self), astuple(other)))
 
 
 def run(
