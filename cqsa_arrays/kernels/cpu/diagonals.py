@@ -106,29 +106,24 @@ class DiagonalKernel:
         bias: np.ndarray | None,
         masks: Sequence[np.ndarray],
         targets: Targets,
-        threads: int | Sequence[np.ndarray],
+        scratch: Sequence[np.ndarray],
         done: Done = None,
         first_key: int = 0,
     ) -> None:
         """Compute the attention of ``queries`` into ``targets``, with arguments like those of a ``Descriptor``.
 
-        ``bias`` is the same for all rows, and each array of the mask for all rows or for all keys. ``threads`` is the
-        scratch of each thread, or their number if they use the memory of the pool.
+        ``bias`` is the same for all rows, and each array of the mask for all rows or for all keys. There is a thread
+        for each array of ``scratch``.
         """
         intervals, segments = self._selections(attention.mask, *queries.shape[:2])
         within_intervals = replace(attention, mask=intervals)
         inputs = Descriptor(queries, query_start, blocks, within_intervals, bias, first_key=first_key, by_rows=True)
         batches, heads, rows, head_dim, value_dim = inputs.shape
         shape = Shape(queries.itemsize, head_dim, value_dim)
-        scratch: int | np.ndarray
-        if isinstance(threads, int):
-            tiling = best_tiling(self._diagonals, shape, rows)
-            scratch = tiling.scratch_bytes(shape)
-        else:
-            tiling = best_tiling(self._diagonals, shape, rows, threads[0].nbytes)
-            assert tiling.scratch_bytes(shape) <= threads[0].nbytes, "the plan has not counted this scratch"
-            scratch = np.array([array.ctypes.data for array in threads])
-            threads = len(threads)
+        tiling = best_tiling(self._diagonals, shape, rows, scratch[0].nbytes)
+        assert tiling.scratch_bytes(shape) <= scratch[0].nbytes, "the plan has not counted this scratch"
+        addresses = np.array([array.ctypes.data for array in scratch])
+        threads = len(scratch)
         key_flags = [flags for flags in self._diagonals.flags if masks[flags.number].shape[2] == 1]
         query_flags = [flags for flags in self._diagonals.flags if masks[flags.number].shape[2] > 1]
         key_records = _packed_flags(key_flags, masks, first_key)
@@ -144,7 +139,7 @@ class DiagonalKernel:
         flops = batches * heads * rows * row_flops
         progress = None if done is None else ItemProgress(done, inputs, item_rows)
         report = progress.report if progress else None
-        run_items(self._item_function, call, items, threads, flops, 0, scratch, True, report)
+        run_items(self._item_function, call, items, threads, flops, 0, addresses, True, report)
         if progress:
             progress.finish()
 

@@ -33,6 +33,7 @@ from ..base import KeyBlock, ignore_rows
 from .code import source_folders
 from .codegen.scores import Variant
 from .descriptor import Descriptor
+from .diagonal_tiles import Shape, best_tiling
 from .diagonals import DiagonalKernel
 from .driver import compute
 from .processor import processor_name
@@ -144,6 +145,7 @@ def diagonal_probe(dtype: str, variant: Variant, has_factors: bool, width: int) 
         widths = np.linspace(1, 2, dim) * dim**0.5 / 3
         attention = replace(attention, score=replace(cast("Distance", attention.score), bandwidth=tuple(widths)))
     booleans = np.arange(grid.cells).reshape(bias.shape) % 5 > 0
+    shape = Shape(q.itemsize, dim, v.shape[3])
 
     def error_under(mask: Mask, shown: np.ndarray) -> float:
         diagonals = diagonals_of(mask)
@@ -151,7 +153,8 @@ def diagonal_probe(dtype: str, variant: Variant, has_factors: bool, width: int) 
         out = np.full(v.shape, np.nan, dtype)
         lse = np.full(v.shape[:3], np.nan, dtype)
         kernel = DiagonalKernel(dtype, attention, diagonals, dim)
-        kernel.compute(q, 0, [(0, k, v)], replace(attention, mask=mask), bias, [booleans], (out, lse, None), threads=1)
+        scratch = np.empty(best_tiling(diagonals, shape, grid.cells).scratch_bytes(shape), np.uint8)
+        kernel.compute(q, 0, [(0, k, v)], replace(attention, mask=mask), bias, [booleans], (out, lse, None), [scratch])
         added = np.where(booleans & shown, bias, -np.inf)[0, 0]
         return _error(attention, added, *(array[0, 0] for array in (q, k, v, out, lse)))
 
