@@ -231,9 +231,6 @@ class ShareBar:
                 bar_format="{l_bar}{bar}| [{elapsed}<{remaining}]",
             )
 
-    def _done_steps(self) -> int:
-        return round(min(1, self._share) * self.STEPS)
-
     def reach(self, share: float) -> None:
         """Report that ``share`` of the work, from 0 to 1, is done."""
         self.advance(share - self._share)
@@ -246,7 +243,8 @@ class ShareBar:
         if self._bar.disable:
             self._lines.advance(share)
         else:
-            self._bar.update(self._done_steps() - self._bar.n)
+            done_steps = round(min(1, self._share) * self.STEPS)
+            self._bar.update(done_steps - self._bar.n)
 
     def close(self) -> None:
         if self._bar is not None:

@@ -7,7 +7,7 @@ import numpy as np
 from ...scoring.block_statistics import BlockStatistics
 from ...system.arithmetic import ceil_div
 from ...system.ir_builder import Field, Record
-from .addresses import NO_ARRAY, strided
+from .addresses import NO_ARRAY, state_fields, strided
 from .code import address_of
 from .codegen.emitter import Emitter
 from .codegen.folding import evenly_spaced
@@ -42,10 +42,10 @@ def finalize(
     """
     batches, heads, rows, value_dim = (1, 1, *state.acc.shape)[-4:]
     groups = ceil_div(rows, ITEM_ROWS)
-    state_fields = *strided(state.acc), *strided(state.m[..., None]), *strided(state.l[..., None])
+    in_fields = state_fields(state.acc, state.m, state.l)
     out_fields = NO_ARRAY if out is None else strided(out)
     lse_fields = NO_ARRAY if lse is None else strided(lse[..., None])
-    call = FinalizeCall.layout.pack(groups, heads, rows, value_dim, *state_fields, *out_fields, *lse_fields)
+    call = FinalizeCall.layout.pack(groups, heads, rows, value_dim, *in_fields, *out_fields, *lse_fields)
     function = address_of(finalize_rows, DTYPE_NAMES[state.acc.dtype])
     run_items(function, call, batches * heads * groups, threads, ELEMENT_FLOPS * state.m.size * (value_dim + 2))
 

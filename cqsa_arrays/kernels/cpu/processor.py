@@ -27,7 +27,8 @@ def this_instruction_set() -> str:
     if features is None:
         flags = host.processor_flags()
         if flags is None:
-            return _instruction_set_of_llvm()
+            target = llvm_target.target()
+            return instruction_set(target.triple, target.features)
         features = ",".join(f"+{flag}" for flag in flags)
         if os.environ.get("NUMBA_ENABLE_AVX") == "0":
             features = ",".join(feature for feature in features.split(",") if not feature.startswith("+avx"))
@@ -37,8 +38,3 @@ def this_instruction_set() -> str:
 def processor_name() -> str:
     """Return the model of this processor, or its architecture if the system does not say."""
     return host.processor_name()
-
-
-def _instruction_set_of_llvm() -> str:
-    target = llvm_target.target()
-    return instruction_set(target.triple, target.features)
