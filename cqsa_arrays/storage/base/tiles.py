@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import round_up
 from .dtypes import SLICE_BYTES
 
 Shape = tuple[int, ...]
@@ -68,13 +69,14 @@ def split(box: Box, tile: Shape) -> Iterator[Box]:
     return product(*map(Range.split_at_multiples, box, tile))
 
 
-def enclosing(part: Box, tile: Shape, shape: Shape) -> Box:
-    """Return the tile in which ``part`` begins, cut to the ``shape`` of the array."""
-    ranges = []
-    for axis, step, length in zip(part, tile, shape, strict=True):
-        start = axis.start - axis.start % step
-        ranges.append(Range(start, min(start + step, length)))
-    return tuple(ranges)
+def whole_chunks(indices: Range, chunk_length: int, length: int) -> Range:
+    """Return the indices of the chunks that hold ``indices``, on an axis of this ``length``."""
+    return Range(indices.start - indices.start % chunk_length, min(round_up(indices.stop, chunk_length), length))
+
+
+def enclosing(box: Box, tile: Shape, shape: Shape) -> Box:
+    """Return the box of the tiles that hold ``box``, cut to the ``shape`` of the array."""
+    return tuple(map(whole_chunks, box, tile, shape))
 
 
 def tile_shape(

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from itertools import product
 
 from ...scoring.ranges import Range
-from ...system.arithmetic import ceil_div, round_up
-from ..base.tiles import Box, Shape, shape_of, tile_shape
+from ...system.arithmetic import ceil_div
+from ..base.tiles import Box, Shape, enclosing, shape_of, tile_shape
 
 # The largest strip. It stays in the processor's cache until it is copied to its place.
 STRIP_BYTES = 256 << 10
@@ -49,7 +49,7 @@ class PlainChunks:
         """
         long_axis = self._long_axis(box)
         outer = box[: long_axis + 1]
-        widened = [self._whole_chunks(box[axis], axis) for axis in range(long_axis + 1, len(box))]
+        widened = enclosing(box, self.chunk, self.shape)[long_axis + 1 :]
         extents = (*shape_of(outer), *self.chunk[long_axis + 1 :])
         strip = tile_shape(extents, self._itemsize, max_bytes=STRIP_BYTES)
         return product(*map(Range.split, (*outer, *widened), strip))
@@ -104,10 +104,6 @@ class PlainChunks:
         column_bytes = lines * len(box[long_axis]) * self._section_bytes(long_axis)
         calls = ceil_div(column_bytes, STRIP_BYTES)
         return columns * (calls * CALL_BYTES + runs * run_bytes + column_bytes)
-
-    def _whole_chunks(self, indices: Range, axis: int) -> Range:
-        length = self.chunk[axis]
-        return Range(indices.start - indices.start % length, min(round_up(indices.stop, length), self.shape[axis]))
 
 
 def has_whole_rows(box: Box, chunk: Shape) -> bool:

@@ -14,6 +14,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div, round_up
 from ..base.layout import LOGICAL_AXES, Layout
+from ..base.tiles import Box, enclosing, within
 from ..sources.converted import ROUNDING_ITEMSIZE, ConvertedSource, copy_converted
 from ..sources.source import TokenSource, WrappedSource
 from .host import HostSource
@@ -128,7 +129,7 @@ class KeyVectors(WrappedSource, TokenSource):
         self._chunks = VectorChunks.of(source)
         self._piece = self._chunks.piece(group_heads or 1)
         self._capacity = self._chunks.kept_pieces(group_heads) if group_heads else 0
-        self._kept: OrderedDict[tuple[Range, Range, Range], np.ndarray] = OrderedDict()
+        self._kept: OrderedDict[Box, np.ndarray] = OrderedDict()
         self._lock = threading.Lock()
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
@@ -159,25 +160,16 @@ class KeyVectors(WrappedSource, TokenSource):
         """Return the elements of a part of one piece."""
         if not self._capacity:
             return self.read_box(entries, heads, keys)
-        batch, all_heads, all_keys, _ = self.shape
-        piece_entries = _piece_around(entries, self._piece.entries, batch)
-        piece_heads = _piece_around(heads, self._piece.heads, all_heads)
-        piece_keys = _piece_around(keys, self._piece.keys, all_keys)
-        box = piece_entries, piece_heads, piece_keys
+        wanted = entries, heads, keys
+        box = enclosing(wanted, self._piece, self.shape[:3])
         with self._lock:
             if box not in self._kept:
                 if len(self._kept) == self._capacity:
                     self._kept.popitem(last=False)
                 self._kept[box] = self.read_box(*box)
             self._kept.move_to_end(box)
-            return self._kept[box][entries.within(piece_entries), heads.within(piece_heads), keys.within(piece_keys)]
+            return self._kept[box][within(wanted, box)]
 
     def read_box(self, entries: Range, heads: Range, keys: Range) -> np.ndarray:
         """Return elements as the source reads them, (entries, heads, keys). None of them is kept."""
         return self.original.read_columns(entries, heads, _ONE_ROW, keys)[:, :, 0]
-
-
-def _piece_around(part: Range, piece_length: int, axis_length: int) -> Range:
-    """Return the range along one axis of the piece that holds ``part``."""
-    start = part.start - part.start % piece_length
-    return Range(start, min(start + piece_length, axis_length))

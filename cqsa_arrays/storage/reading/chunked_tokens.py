@@ -7,9 +7,9 @@ from abc import abstractmethod
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.arithmetic import round_up
 from ..base.chunk_grid import ChunkGrid
 from ..base.layout import Shape4
+from ..base.tiles import whole_chunks
 from ..sources.chunk_cache import MIN_TOKENS, Box, ChunkCache, Slab
 from ..sources.source import TokenSource
 
@@ -96,9 +96,7 @@ class ChunkedTokens(TokenSource):
 
 def _waste(wanted: Range, chunk_length: int, length: int) -> float:
     """Return the indices that the chunks of an axis hold, for each one that is ``wanted``."""
-    start = wanted.start - wanted.start % chunk_length
-    stop = min(round_up(wanted.stop, chunk_length), length)
-    return (stop - start) / len(wanted)
+    return len(whole_chunks(wanted, chunk_length, length)) / len(wanted)
 
 
 def copied_cell(source: TokenSource) -> Shape4:

@@ -26,6 +26,7 @@ from ..base.dtypes import SLICE_BYTES
 from ..base.layout import Shape4
 from ..base.rawfile import RawFile
 from ..base.strides import MAX_GAP_BYTES, compact_slices, copy_rows
+from ..base.tiles import enclosing, intersection, within
 from .disk_allowance import DISK_SHARE, DiskAllowance
 
 # Blocks are rarely shorter than this, so shorter chunks are decoded for few of them.
@@ -97,8 +98,8 @@ class ChunkCache:
         block = batch, heads, tokens
         with self._lock:
             for slab in self._slabs(block):
-                wanted = tuple(map(Range.__and__, slab, block))
-                target = out[tuple(map(Range.within, wanted, block))]
+                wanted = intersection(slab, block)
+                target = out[within(wanted, block)]
                 is_needed_again = wanted != slab
                 number = self._number(slab)
                 if number in self._slots or (is_needed_again and self._store(slab)):
@@ -176,11 +177,8 @@ class ChunkCache:
         self.expected_bytes = 0
 
     def _slabs(self, block: Slab) -> Iterator[Slab]:
-        ranges = []
-        for wanted, step, length in zip(block, self._chunk, self._shape, strict=False):
-            starts = range(wanted.start - wanted.start % step, wanted.stop, step)
-            ranges.append([Range(start, min(start + step, length)) for start in starts])
-        return itertools.product(ranges[0], ranges[1], ranges[2])
+        batch, heads, tokens = map(Range.split, enclosing(block, self._chunk, self._shape), self._chunk)
+        return itertools.product(batch, heads, tokens)
 
     def _number(self, slab: Slab) -> int:
         number = 0
@@ -200,7 +198,7 @@ class ChunkCache:
     def _read_decoded(self, slab: Slab, wanted: tuple[Range, ...], out: np.ndarray) -> None:
         def copy_chunk(columns: Range) -> None:
             chunk = self._decode((*slab, columns))
-            copy_rows(out[..., columns.slice], chunk[tuple(map(Range.within, wanted, slab))])
+            copy_rows(out[..., columns.slice], chunk[within(wanted, slab)])
 
         self._for_each_chunk(copy_chunk)
 
