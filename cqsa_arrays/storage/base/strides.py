@@ -10,6 +10,7 @@ import numpy as np
 
 from ...system.arithmetic import ceil_div
 from .dtypes import SLICE_BYTES, copy_elements
+from .tiles import Shape, key_of, split, whole
 
 # Reading this many unwanted bytes takes about as long as another call.
 MAX_GAP_BYTES = 32 << 10
@@ -58,10 +59,8 @@ def in_c_order(array: np.ndarray) -> np.ndarray:
     if not _needs_transposing(array):
         return np.ascontiguousarray(array)
     block = _cached_block_shape(array.shape, array.itemsize)
-    starts_by_axis = [range(0, length, step) for length, step in zip(array.shape, block, strict=True)]
     out = np.empty(array.shape, array.dtype)
-    for corner in itertools.product(*starts_by_axis):
-        where = tuple(slice(start, start + length) for start, length in zip(corner, block, strict=True))
+    for where in map(key_of, split(whole(array.shape), block)):
         out[where] = array[where].copy(order="K")  # compact, so that its rows do not evict each other
     return out
 
@@ -73,7 +72,7 @@ def _needs_transposing(array: np.ndarray) -> bool:
     return abs(array.strides[-1]) > abs(array.strides[0])
 
 
-def _cached_block_shape(shape: Sequence[int], itemsize: int) -> list[int]:
+def _cached_block_shape(shape: Sequence[int], itemsize: int) -> Shape:
     """Halve the axes of ``shape`` until a block fits the cache.
 
     The first axis is contiguous in the source and the last in the target, so the axes between them are halved first.
@@ -84,7 +83,7 @@ def _cached_block_shape(shape: Sequence[int], itemsize: int) -> list[int]:
         weighted_lengths = [(length - 1) * weight for length, weight in zip(block, weights, strict=True)]
         longest = weighted_lengths.index(max(weighted_lengths))
         block[longest] = ceil_div(block[longest], 2)
-    return block
+    return tuple(block)
 
 
 def copy_rows(out: np.ndarray, block: np.ndarray) -> None:

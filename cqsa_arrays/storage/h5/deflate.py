@@ -13,6 +13,7 @@ from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
 from ...system.library_internals import h5py_lock
 from ..base.strides import compact_slices, copy_rows
+from ..base.tiles import intersection, within
 from .chunkmap import has_written_chunks
 
 # HDF5's numbers of these filters.
@@ -48,16 +49,15 @@ class ChunkInflater:
 
         ``index`` counts chunks on each axis. Return False if the chunk is unwritten, damaged, or has skipped a filter.
         """
-        chunk_ranges = [Range(i * size, (i + 1) * size) for i, size in zip(index, self._shape, strict=True)]
-        overlap = [chunk_range & wanted_range for chunk_range, wanted_range in zip(chunk_ranges, wanted, strict=True)]
-        in_chunk = tuple(map(Range.within, overlap, chunk_ranges))
-        in_block = tuple(map(Range.within, overlap, wanted))
-        out = block[in_block]
+        chunk_box = tuple(Range(i * size, (i + 1) * size) for i, size in zip(index, self._shape, strict=True))
+        overlap = intersection(chunk_box, wanted)
+        in_chunk = within(overlap, chunk_box)
+        out = block[within(overlap, wanted)]
         try:
             if not self._has_written_chunks:
                 return False
             with h5py_lock():  # older releases of h5py do not take it here, and HDF5 is not thread-safe
-                skipped_filters, data = self._id.read_direct_chunk(tuple(axis.start for axis in chunk_ranges))
+                skipped_filters, data = self._id.read_direct_chunk(tuple(axis.start for axis in chunk_box))
             if skipped_filters:
                 return False
             data = deflate.zlib_decompress(data, self._chunk_bytes)
