@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import itertools
-import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from copy import copy
 from typing import Self, TypeVar
 
@@ -17,7 +16,7 @@ from ..base.archives import UnpackedFile
 from ..base.dtypes import SLICE_BYTES, check_widening, copy_elements
 from ..base.rawfile import RawFile
 from ..base.rows import RowRun, Rows
-from ..base.strides import MAX_GAP_BYTES, compact_slices
+from ..base.strides import MAX_GAP_BYTES
 from ..sources.source import MapSupport, PlainRuns, Source, TokenSource
 from ..sources.stored_array import StoredArray
 from .mapped import read_mapped
@@ -188,12 +187,7 @@ class TransposedSource(ContiguousSource):
 
     def __init__(self, stored: StoredArray) -> None:
         super().__init__(stored)
-        shape = stored.shape
-        strides = []
-        for axis in range(len(shape)):
-            faster_axes = shape[:axis] if stored.fortran else shape[axis + 1 :]
-            strides.append(math.prod(faster_axes) * self.dtype.itemsize)
-        self._strides = self.layout.logical_shape(tuple(strides))
+        self._strides = self.layout.logical_shape(tuple(self._elements.strides))
         self._has_long_columns = self._strides[2] == self.dtype.itemsize and self._strides[3] > MAX_GAP_BYTES
         self.description += ", transposed block by block"
 
@@ -208,16 +202,18 @@ class TransposedSource(ContiguousSource):
         check_widening(self.dtype, out.dtype, self._file.label)
         stage = heap_bytes(self.staging_bytes(out.dtype))
         if self._has_long_columns:
-            for entry, head in itertools.product(range(len(batch)), range(len(heads))):
-                self._read_columns((batch.start + entry, heads.start + head), tokens, out[entry, head], stage)
+            for entry, head in itertools.product(batch.split(1), heads.split(1)):
+                target = out[entry.start - batch.start, head.start - heads.start]
+                self._read_columns((entry, head), tokens, target, stage)
             return
         for part in tokens.split(TRANSPOSED_TOKENS):
-            block = out[:, :, part.within(tokens)]
-            for where, (start, stop) in self._spans(batch, heads, part):
-                self._file.read_into(stage[: stop - start], start)
-                copy_elements(block[where], np.ndarray(block[where].shape, self.dtype, stage, strides=self._strides))
+            block = self.layout.physical(out[:, :, part.within(tokens)])
+            for where, span in self._spans(batch, heads, part):
+                self._file.read_into(stage[: len(span)], span.start)
+                target = block[where]
+                copy_elements(target, np.ndarray(target.shape, self.dtype, stage, strides=self._elements.strides))
 
-    def _read_columns(self, head: tuple[int, int], tokens: Range, out: np.ndarray, stage: np.ndarray) -> None:
+    def _read_columns(self, head: tuple[Range, Range], tokens: Range, out: np.ndarray, stage: np.ndarray) -> None:
         """Read the ``tokens`` of one head, whose columns are contiguous, in tiles that are transposed in the cache."""
         itemsize = self.dtype.itemsize
         tile_bytes = len(stage) // 2
@@ -226,7 +222,7 @@ class TransposedSource(ContiguousSource):
         for piece in tokens.split(tile_bytes // (width * itemsize)):
             for columns in Range(0, self.shape[3]).split(width):
                 tile = np.ndarray((len(columns), len(piece)), self.dtype, stage)
-                first = self._rows.offset + self._byte_offset((*head, piece.start, columns.start))
+                first = self._elements.position(self.layout.order((*head, piece, columns)))
                 self._file.read_pieces(tile, range(first, first + len(columns) * column_stride, column_stride))
                 rows = tile.T
                 if itemsize == 2 and out.dtype != self.dtype:  # the fast conversion of 16-bit floats needs whole rows
@@ -235,19 +231,12 @@ class TransposedSource(ContiguousSource):
                 copy_elements(out[piece.within(tokens), columns.slice], rows)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
-        return self._file.read_ahead(span for _, span in self._spans(batch, heads, tokens))
+        return self._file.read_ahead((span.start, span.stop) for _, span in self._spans(batch, heads, tokens))
 
-    def _spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], tuple[int, int]]]:
-        """Yield the slices of a block that are read at once, each with its first and past-the-last byte."""
-        shape = len(batch), len(heads), len(tokens), self.shape[3]
-        origin = self._rows.offset + self._byte_offset((batch.start, heads.start, tokens.start, 0))
-        for where in compact_slices(shape, self._strides, self.dtype.itemsize, MAX_GAP_BYTES):
-            first = self._byte_offset(axis.start for axis in where)
-            last = self._byte_offset(axis.stop - 1 for axis in where)
-            yield where, (origin + first, origin + last + self.dtype.itemsize)
-
-    def _byte_offset(self, index: Iterable[int]) -> int:
-        return sum(i * stride for i, stride in zip(index, self._strides, strict=True))
+    def _spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], Range]]:
+        """Yield the slices of a block that are read at once, in the file's order of axes, each with its bytes."""
+        box = self.layout.order((batch, heads, tokens, Range(0, self.shape[3])))
+        return self._elements.spans(box, SLICE_BYTES)
 
 
 def mapped(source: S) -> S:

@@ -24,14 +24,14 @@ class StridedArray:
         self._dtype = dtype
         self._offset = offset
         self._fortran = fortran
-        self._strides = []
+        self.strides = []
         for axis in range(len(shape)):
             faster_axes = shape[:axis] if fortran else shape[axis + 1 :]
-            self._strides.append(math.prod(faster_axes) * dtype.itemsize)
+            self.strides.append(math.prod(faster_axes) * dtype.itemsize)
 
     def position(self, box: Box) -> int:
         """Return the byte offset of the first element of ``box``."""
-        return self._offset + sum(axis.start * stride for axis, stride in zip(box, self._strides, strict=True))
+        return self._offset + sum(axis.start * stride for axis, stride in zip(box, self.strides, strict=True))
 
     def max_span_bytes(self, elements: int) -> int:
         """Return the size of the largest read for a box of this many ``elements``."""
@@ -39,15 +39,15 @@ class StridedArray:
             return STAGE_BYTES
         return min(STAGE_BYTES, max(MIN_STAGE_BYTES, elements * self._dtype.itemsize))
 
-    def spans(self, box: Box) -> Iterator[tuple[tuple[slice, ...], Range]]:
-        """Yield the slices of ``box`` that are read at once, each with its bytes in the file."""
+    def spans(self, box: Box, max_bytes: int | None = None) -> Iterator[tuple[tuple[slice, ...], Range]]:
+        """Yield the slices of ``box`` that are read at once, each with its bytes in the file: at most ``max_bytes``."""
         itemsize = self._dtype.itemsize
         origin = self.position(box)
         shape = shape_of(box)
-        max_bytes = self.max_span_bytes(math.prod(shape))
-        for where in compact_slices(shape, self._strides, itemsize, MAX_GAP_BYTES, max_bytes):
+        max_bytes = max_bytes or self.max_span_bytes(math.prod(shape))
+        for where in compact_slices(shape, self.strides, itemsize, MAX_GAP_BYTES, max_bytes):
             first = last = origin
-            for axis, stride in zip(where, self._strides, strict=True):
+            for axis, stride in zip(where, self.strides, strict=True):
                 first += axis.start * stride
                 last += (axis.stop - 1) * stride
             yield where, Range(first, last + itemsize)
@@ -61,5 +61,5 @@ class StridedArray:
                 continue
             stage = np.empty(len(span), np.uint8)
             read_into(stage, span.start)
-            target[...] = np.ndarray(target.shape, self._dtype, stage, strides=self._strides)
+            target[...] = np.ndarray(target.shape, self._dtype, stage, strides=self.strides)
             del stage  # before the next one is allocated
