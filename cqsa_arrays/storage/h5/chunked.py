@@ -15,7 +15,7 @@ from ...system.errors import StorageError
 from ...system.maps import allocate, heap_bytes
 from ...system.workers import raise_if_dropped, reusable_workers
 from ..base.chunk_grid import JOINED_BYTES, ChunkGrid
-from ..base.dtypes import check_widening, copy_elements
+from ..base.dtypes import copy_elements
 from ..base.rawfile import RawFile, coalesce
 from ..base.tiles import tile_shape
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
@@ -55,8 +55,9 @@ class Hdf5Input(Source):
     """
 
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
-        self._dataset = dataset
+        self.dataset = dataset
         self._stored = stored.as_stored
+        self._label = self._stored.label
         self._owns_file = owns_file
         self.dtype = stored.dtype
         self._inflater = chunk_inflater(dataset, stored.dtype)  # None unless gzip can be decoded outside h5py
@@ -84,10 +85,6 @@ class Hdf5Input(Source):
         if self._stored.chunks and not stored.filters:
             shape = self._stored.written_shape or self._stored.shape
             self._plain = PlainChunks(shape, self._stored.chunks, self.dtype.itemsize, self._chunk_cache_bytes)
-
-    @property
-    def dataset(self) -> h5py.Dataset:
-        return self._dataset
 
     def _chunk_copies_bytes(self) -> int:
         """Return the memory that HDF5 and ``read_slab`` take for whole chunks during a read."""
@@ -137,23 +134,23 @@ class Hdf5Input(Source):
         """
         try:
             self._keep_metadata_cache_size()
-            read_slab(self._dataset, [axis.start for axis in wanted], out, dtype=self.dtype, is_filled=self._is_filled)
+            read_slab(self.dataset, [axis.start for axis in wanted], out, dtype=self.dtype, is_filled=self._is_filled)
         except (OSError, RuntimeError, ValueError) as error:
-            if not self._dataset:  # another thread closed it
-                raise StorageError(f"{self._stored.label}: its file was closed while it was read.") from error
-            raise StorageError(f"{self._stored.label}: {which} cannot be read: {error}") from error
+            if not self.dataset:  # another thread closed it
+                raise StorageError(f"{self._label}: its file was closed while it was read.") from error
+            raise StorageError(f"{self._label}: {which} cannot be read: {error}") from error
 
     def _keep_metadata_cache_size(self) -> None:
         """Keep the metadata cache of the caller's file at the size that ``held_bytes`` counts.
 
         HDF5 doubles that size whenever too many of 50,000 lookups have missed. Counting anew changes no setting.
         """
-        if self._callers_file is not None and self._dataset:
+        if self._callers_file is not None and self.dataset:
             self._callers_file.reset_mdc_hit_rate_stats()
 
     def close(self) -> None:
         if self._owns_file:
-            self._dataset.file.close()
+            self.dataset.file.close()
 
 
 class ChunkedSource(Hdf5Input, ChunkedTokens):
@@ -227,10 +224,6 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
             return hdf5_bytes
         return max(hdf5_bytes, self._threads * self._thread_bytes)
 
-    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        check_widening(self.dtype, out.dtype, self._stored.label)
-        self._read_block((batch, heads, tokens), out)
-
     def read_uncached(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         wanted = self._stored_ranges(batch, heads, tokens)
         as_stored = self._stored.layout.physical(out)
@@ -287,7 +280,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         return layout.logical(block)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
-        if self._file is None or not self._dataset:  # closed: ``read`` will raise the error
+        if self._file is None or not self.dataset:  # closed: ``read`` will raise the error
             return iter(())
         if self.is_tall:  # each block would read its chunks again
             return iter(())
@@ -307,8 +300,8 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         Those of the previous block are left out: a long chunk would be read again for each of its blocks.
         """
         if self._map is None:
-            with storage_errors(self._stored.label):
-                self._map = chunk_map(self._dataset)
+            with storage_errors(self._label):
+                self._map = chunk_map(self.dataset)
         if self._map is None:  # read-ahead would not help, or would take too long to prepare
             return
         previous = self._read_ahead

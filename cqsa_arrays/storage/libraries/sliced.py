@@ -25,7 +25,7 @@ from ...system.wording import type_phrase
 from ..base.archives import READ_ERRORS
 from ..base.chunk_grid import ChunkGrid
 from ..base.dtype_advice import column_advice
-from ..base.dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
+from ..base.dtypes import SUPPORTED, VECTOR_INPUTS, copy_elements
 from ..base.layout import PAIR_INPUTS, Layout
 from ..base.overlap import share_elements
 from ..metadata.advice import conversion_advice
@@ -641,10 +641,6 @@ class SlicedSource(SlicedInput, ChunkedTokens):
             return (CHUNK_COPIES + 1) * chunk_bytes + min(chunk_bytes, PIECE_BYTES)
         slice_bytes = max(2 * self._read_grid.box_bytes, self._computing_bytes)
         return slice_bytes + CHUNK_COPIES * chunk_bytes
-
-    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        check_widening(self.dtype, out.dtype, self._label)
-        self._read_block((batch, heads, tokens), out)
 
     def _decode(self, box: Box) -> np.ndarray:
         wanted = self.layout.order(box)

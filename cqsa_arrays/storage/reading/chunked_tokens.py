@@ -8,6 +8,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ..base.chunk_grid import ChunkGrid
+from ..base.dtypes import check_widening
 from ..base.layout import Shape4
 from ..base.tiles import whole_chunks
 from ..sources.chunk_cache import MIN_TOKENS, Box, ChunkCache, Slab
@@ -29,6 +30,7 @@ class ChunkedTokens(TokenSource):
     """
 
     _grid: ChunkGrid
+    _label: str
     _max_waste: float
     is_tall = False
 
@@ -71,7 +73,9 @@ class ChunkedTokens(TokenSource):
         self.has_cache = True
         self._max_waste = max_waste
 
-    def _read_block(self, block: Slab, out: np.ndarray) -> None:
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._label)
+        block = batch, heads, tokens
         cache = self.chunk_cache
         if cache is not None and (self.is_tall or self._gains_by(cache, block)):
             cache.read(*block, out)

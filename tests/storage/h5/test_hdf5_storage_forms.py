@@ -101,7 +101,7 @@ def test_compressed_source_counts_the_memory_of_hdf5_and_caches_no_chunks(tmp_pa
     path = qkv(tmp_path / "x.h5", normal((5000, 64)), chunks=(1000, 32), compression="gzip")
     source = open_file(path).q.source()
     chunk = 1000 * 32 * 4
-    assert source._dataset.id.get_access_plist().get_chunk_cache()[1] == 0
+    assert source.dataset.id.get_access_plist().get_chunk_cache()[1] == 0
     assert source.staging_bytes(np.dtype("f4")) == 4 * 2 * chunk + FILTER_COPIES * chunk
     assert source.held_bytes == LIBRARY_BYTES
     source.close()

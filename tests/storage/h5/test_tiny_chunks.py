@@ -63,7 +63,7 @@ def test_little_of_the_index_of_chunks_is_kept(one_token_a_chunk):
     with opened(os.fspath(one_token_a_chunk), None) as file:
         assert file.id.get_mdc_config().max_size == METADATA_CACHE_BYTES
     with closing(dataset(f"{one_token_a_chunk}:/q").source()) as source:
-        assert source._dataset.file.id.get_mdc_config().max_size == METADATA_CACHE_BYTES
+        assert source.dataset.file.id.get_mdc_config().max_size == METADATA_CACHE_BYTES
 
 
 def test_reads_of_many_chunks_are_exact(one_token_a_chunk):
