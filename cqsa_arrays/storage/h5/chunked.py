@@ -13,13 +13,13 @@ from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError
 from ...system.maps import allocate, heap_bytes
-from ...system.workers import raise_if_dropped, reusable_workers
+from ...system.workers import raise_if_dropped
 from ..base.chunk_grid import JOINED_BYTES, ChunkGrid
 from ..base.dtypes import copy_elements
 from ..base.rawfile import RawFile, coalesce
 from ..base.tiles import tile_shape
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
-from ..sources.chunk_cache import Box, is_tall
+from ..sources.chunk_cache import Box, for_each_chunk, is_tall
 from ..sources.source import Source
 from ..sources.stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
@@ -107,13 +107,7 @@ class Hdf5Input(Source):
         self._keep_metadata_cache_size()
         indices = self._chunk_indices(wanted)
         while not failed and (chunks := list(itertools.islice(indices, CHUNKS_PER_BATCH))):
-            if threads == 1:
-                for index in chunks:
-                    raise_if_dropped()
-                    copy_chunk(index)
-            else:
-                with reusable_workers(threads, "inflate") as workers:
-                    workers.run(chunks, copy_chunk)
+            for_each_chunk(chunks, copy_chunk, threads)
         return not failed
 
     def _is_written(self, wanted: Sequence[Range]) -> bool:

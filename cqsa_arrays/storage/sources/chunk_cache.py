@@ -14,6 +14,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 import numpy as np
 
@@ -39,6 +40,7 @@ MAX_SLABS = 4096
 PIECE_BYTES = 256 << 10
 PIECE_TOKENS = 8192
 
+T = TypeVar("T")
 Box = tuple[Range, Range, Range, Range]
 """A range of each logical axis."""
 
@@ -61,6 +63,17 @@ def temporary_file(folder: str | None, disk_share: float = DISK_SHARE) -> tuple[
         file.is_temporary = True
         return file, room_bytes
     return None, 0
+
+
+def for_each_chunk(chunks: Iterable[T], decode: Callable[[T], None], threads: int) -> None:
+    """Call ``decode`` for each of the ``chunks``, on this many ``threads``. One thread is the caller itself."""
+    if threads == 1:
+        for chunk in chunks:
+            raise_if_dropped()
+            decode(chunk)
+    else:
+        with reusable_workers(threads, "inflate") as workers:
+            workers.run(chunks, decode)
 
 
 class ChunkCache:
@@ -186,21 +199,12 @@ class ChunkCache:
             number = number * count + indices.start // step
         return number
 
-    def _for_each_chunk(self, action: Callable[[Range], None]) -> None:
-        if self.threads == 1:
-            for columns in self._columns:
-                raise_if_dropped()
-                action(columns)
-        else:
-            with reusable_workers(self.threads, "inflate") as workers:
-                workers.run(self._columns, action)
-
     def _read_decoded(self, slab: Slab, wanted: tuple[Range, ...], out: np.ndarray) -> None:
         def copy_chunk(columns: Range) -> None:
             chunk = self._decode((*slab, columns))
             copy_rows(out[..., columns.slice], chunk[within(wanted, slab)])
 
-        self._for_each_chunk(copy_chunk)
+        for_each_chunk(self._columns, copy_chunk, self.threads)
 
     def _store(self, slab: Slab) -> bool:
         """Decode the chunks of ``slab`` into the file; return False if it has no room."""
@@ -229,7 +233,7 @@ class ChunkCache:
             except StorageError:  # the disk is full
                 has_failed.set()
 
-        self._for_each_chunk(write_chunk)
+        for_each_chunk(self._columns, write_chunk, self.threads)
         if has_failed.is_set():  # give the space back, and do without
             free_slots.clear()
             self._slots.clear()

@@ -25,10 +25,10 @@ from cqsa_arrays.storage.base.rawfile import RawFile
 from cqsa_arrays.storage.base.tiles import key_of, shape_of
 from cqsa_arrays.storage.boxes import copied, sliced
 from cqsa_arrays.storage.boxes.records import recorded_layout, recorded_shape
-from cqsa_arrays.storage.h5 import chunked
 from cqsa_arrays.storage.integrity.content import full_hash, sampled_hash, spread_hash
 from cqsa_arrays.storage.parts import boxes as parts
 from cqsa_arrays.storage.reading import strided_boxes as strided
+from cqsa_arrays.storage.sources import chunk_cache
 from cqsa_arrays.system.errors import StorageError
 
 
@@ -273,8 +273,10 @@ def test_threads_decode_the_chunks_of_a_grid_with_a_small_budget(tmp_path, monke
     array = np.random.default_rng(0).random((16, 16, 64), "f4")
     name = in_hdf5(tmp_path / "x.h5", array, chunks=(16, 16, 16), compression=1)
     threads = []
-    workers = chunked.reusable_workers
-    monkeypatch.setattr(chunked, "reusable_workers", lambda count, job: threads.append(count) or workers(count, job))
+    workers = chunk_cache.reusable_workers
+    monkeypatch.setattr(
+        chunk_cache, "reusable_workers", lambda count, job: threads.append(count) or workers(count, job)
+    )
     result = denoise(name, memory="128MiB", device="cpu", options=cqsa.Options(threads=2))
     np.testing.assert_allclose(result, denoise(array, device="cpu"), atol=1e-5)
     assert set(threads) == {2}
