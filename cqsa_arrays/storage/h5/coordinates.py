@@ -9,6 +9,7 @@ from ...system.errors import CqsaError
 from ..metadata.coordinate_variable import TEXT, Variable, warn_of_omission
 from ..metadata.times import NOT_A_TIME
 from .attributes import write_attributes
+from .slabs import limit_metadata_cache
 
 # HDF5 keeps the texts that it writes in its cache of metadata, which would otherwise grow to 32 MiB.
 _CACHE_BYTES = 256 << 10
@@ -22,7 +23,7 @@ def write_coordinate(file: h5py.File, variable: Variable, *, is_netcdf: bool) ->
     dtype = variable.dtype
     if dtype == TEXT:
         dtype = h5py.string_dtype()
-        _limit_cache(file)
+        limit_metadata_cache(file, _CACHE_BYTES)
     dataset = file.create_dataset(variable.name, variable.shape, dtype, track_times=False, track_order=is_netcdf)
     has_gaps = False
     try:
@@ -44,10 +45,3 @@ def _has_gaps(block: np.ndarray, variable: Variable) -> bool:
     if block.dtype.kind == "f":
         return bool(np.isnan(block).any())
     return block.dtype == np.int64 and "units" in variable.attributes and bool((block == NOT_A_TIME).any())
-
-
-def _limit_cache(file: h5py.File) -> None:
-    settings = file.id.get_mdc_config()
-    settings.set_initial_size = True
-    settings.initial_size = settings.min_size = settings.max_size = _CACHE_BYTES
-    file.id.set_mdc_config(settings)

@@ -82,11 +82,16 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
     except OSError as error:
         refuse_other_format(path)
         raise StorageError(_why_not_opened(path, str(error))) from error
+    limit_metadata_cache(file, METADATA_CACHE_BYTES)
+    return file
+
+
+def limit_metadata_cache(file: h5py.File, size_bytes: int) -> None:
+    """Fix the size of HDF5's cache for the structure of ``file``."""
     config = file.id.get_mdc_config()
     config.set_initial_size = True
-    config.initial_size = config.min_size = config.max_size = METADATA_CACHE_BYTES
+    config.initial_size = config.min_size = config.max_size = size_bytes
     file.id.set_mdc_config(config)
-    return file
 
 
 def _open_file(path: str, locking: bool | str | None, **settings: Any) -> h5py.File:
