@@ -12,6 +12,8 @@ from ...system.text import as_text
 from ..base.dtypes import INTEGERS
 
 _BIT_FIELD_BYTES = (1, 2, 4, 8)
+_NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
+_NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
 
 
 def flag_dtype(stored: h5t.TypeID) -> np.dtype | None:
@@ -21,7 +23,7 @@ def flag_dtype(stored: h5t.TypeID) -> np.dtype | None:
         order = ">" if stored.get_order() == h5t.ORDER_BE else "<"
         return np.dtype(f"{order}u{stored.get_size()}")
     if kind == h5t.ENUM and _names_false_and_true(stored):
-        return _integer_dtype(stored.get_super())
+        return number_dtype(stored.get_super())
     return None
 
 
@@ -38,11 +40,6 @@ def _names_false_and_true(enum: h5t.TypeEnumID) -> bool:
     return members.get(0, "").lower() == "false" and members.get(1, "").lower() == "true"
 
 
-def _integer_dtype(base: h5t.TypeID) -> np.dtype | None:
-    """Return NumPy's type for the ``base`` of an enum; None if it has an unusual width."""
-    for name in INTEGERS:
-        native = np.dtype(name)
-        for dtype in (native, native.newbyteorder()):
-            if base == h5t.py_create(dtype):
-                return dtype
-    return None
+def number_dtype(stored: h5t.TypeID) -> np.dtype | None:
+    """Return NumPy's type for floats or integers in either byte order; None for other types, and unusual formats."""
+    return next((dtype for dtype in _NUMBERS if stored == h5t.py_create(dtype)), None)

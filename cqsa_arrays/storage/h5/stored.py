@@ -9,10 +9,11 @@ import numpy as np
 from h5py import h5t
 
 from ...system.errors import ArgumentError, StorageError
+from ...system.text import as_text
 from ...system.units import counted
 from ...system.wording import Phrase
 from ..base.dtype_advice import dtype_advice
-from ..base.dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
+from ..base.dtypes import BFLOAT16, NAMES, NEVER_BOOLEAN
 from ..base.layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
 from ..metadata.conventions import (
     describe_encoding,
@@ -27,6 +28,7 @@ from ..metadata.conventions import (
     shown,
     stated_calendar,
 )
+from ..metadata.coordinate_variable import plain_value
 from ..metadata.dataset_names import name_in_file
 from ..metadata.dataset_storage import has_external_files, has_variable_length, storage_kind
 from ..metadata.encoding import encoding_of, unapplied_type
@@ -38,7 +40,7 @@ from ..metadata.times import time_unit
 from ..sources.stored_array import StoredArray
 from .file_path import DEFAULT_DRIVERS, path_of, status_at
 from .filters import missing_filters
-from .flags import flag_dtype, members_of
+from .flags import flag_dtype, members_of, number_dtype
 from .links import decoded, storage_errors
 
 _CLASSES = {
@@ -52,8 +54,6 @@ _CLASSES = {
     h5t.REFERENCE: "references",
     h5t.ARRAY: "arrays",
 }
-_NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
-_NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
 _PYTABLES_ARRAYS = ("ARRAY", "CARRAY", "EARRAY")  # values of the attribute CLASS
 _SHOWN_MEMBERS = 4  # of an enum, in a message
 
@@ -211,10 +211,9 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     if kind == h5t.OPAQUE:
         _check_opaque(stored, dtype_attribute, dataset.name, argument)
         return BFLOAT16
-    if not is_bfloat16_bits:  # the bits of bfloat16 would match uint16
-        for dtype in _NUMBERS:
-            if stored == h5t.py_create(dtype):
-                return element_dtype(dtype, argument)
+    dtype = None if is_bfloat16_bits else number_dtype(stored)  # the bits of bfloat16 would match uint16
+    if dtype is not None:
+        return dtype
     if is_bfloat16_bits or is_hdf5_bfloat16:
         if stored.get_order() == h5t.NATIVE_FLOAT.get_order():  # this machine's byte order
             return BFLOAT16
@@ -246,7 +245,8 @@ def holds_pytables_booleans(dataset: h5py.Dataset) -> bool:
     stored = dataset.id.get_type()
     if stored.get_class() != h5t.BITFIELD or stored.get_size() != 1:
         return False
-    return any(_is_text(dataset.attrs.get("CLASS"), name) for name in _PYTABLES_ARRAYS)
+    name = as_text(dataset.attrs.get("CLASS"))
+    return isinstance(name, str) and name in _PYTABLES_ARRAYS
 
 
 def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
@@ -295,17 +295,11 @@ def _is_unmarked_opaque(dataset: h5py.Dataset) -> bool:
     return stored.get_class() == h5t.OPAQUE and not stored.get_tag() and "dtype" not in dataset.attrs
 
 
-def _is_text(value: object, text: str) -> bool:
-    """Whether ``value``, an attribute of any type, is ``text``."""
-    return isinstance(value, (str, bytes)) and value in (text, text.encode())
-
-
 def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: str, location: str) -> Layout:
     """The layout that the caller asked for, else that of the dataset's attribute, else the default for its rank."""
     if asked is not None or attribute is None:
         return parse_layout(asked, rank, argument)
-    name = attribute.reshape(())[()] if isinstance(attribute, np.ndarray) and attribute.size == 1 else attribute
-    name = decoded(name) if isinstance(name, bytes) else name
+    name = plain_value(attribute)
     if isinstance(name, str) and name in LAYOUTS + LSE_LAYOUTS and len(name) == rank:
         return Layout(name)
     found = f"the attribute layout = {shown(attribute)} of {location}, which has {rank} dimensions"
