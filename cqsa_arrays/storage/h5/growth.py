@@ -13,7 +13,7 @@ from ..sources.stored_array import Flaw
 from .file_path import path_of
 from .links import H5PY_ERRORS, External, SourceSearch, datasets, storage_errors
 from .slabs import open_for_reading
-from .virtual import Mapping, Series, falls_short, numbered_series
+from .virtual import Mapping, StoredMapping, falls_short, numbered_series
 
 # A message names at most this many sources.
 MAX_NAMED = 3
@@ -73,7 +73,7 @@ def _written_shape(dataset: h5py.Dataset) -> tuple[int, ...]:
     return tuple(dataset.shape)  # it has no mappings, or is not on a disk
 
 
-def _present(series: Series, dataset: h5py.Dataset, search: SourceSearch) -> Iterator[tuple[int, str]]:
+def _present(series: StoredMapping, dataset: h5py.Dataset, search: SourceSearch) -> Iterator[tuple[int, str]]:
     """Yield the number and the name of each file, or else dataset, that has the form of the names of ``series``."""
     marked = series.source("\0")
     if "\0" in marked.file:

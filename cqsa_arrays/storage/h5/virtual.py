@@ -35,47 +35,49 @@ class Mapping(NamedTuple):
     grows: bool = False
 
 
-class Series(NamedTuple):
-    """The sources of a mapping with "%b" in its ``names``, of which the dataset holds the first ``length``."""
+class StoredMapping(NamedTuple):
+    """A mapping as the file has it.
 
-    names: tuple[str, str]
-    length: int
-
-    def source(self, number: int | str) -> External:
-        return _source(self.names, number)
-
-
-class _StoredMapping(NamedTuple):
-    """A mapping as the file has it. ``blocks`` are where the sources of a numbered one begin."""
+    One with "%b" in its ``names`` is a series of numbered sources. Those that the dataset holds begin at ``blocks``.
+    """
 
     names: tuple[str, str]
     target: Selection
     origin: Selection | None
     blocks: range | None
 
+    def source(self, number: int | str) -> External:
+        file, name = (_SUBSTITUTION.sub(lambda m: "%" if m[1] == "%" else str(number), text) for text in self.names)
+        return External(file, "/" + name.lstrip("/"))
+
+    @property
+    def length(self) -> int:
+        """The number of sources of a series that the dataset holds."""
+        return len(self.blocks or ())
+
 
 def mappings(dataset: h5py.Dataset, location: str) -> Iterator[Mapping]:
     """Yield the mappings of ``dataset``. One with "%b" in its names becomes a mapping for each block."""
-    for names, target, origin, blocks in _stored_mappings(dataset, location):
+    for stored in _stored_mappings(dataset, location):
+        target = stored.target
         axis = _unlimited_axis(target)
-        if axis is None or blocks is None:
-            yield Mapping(_source(names, 0), target, origin, grows=axis is not None)
+        if axis is None or stored.blocks is None:
+            yield Mapping(stored.source(0), target, stored.origin, grows=axis is not None)
             continue
         [runs] = target[axis]
-        for number, start in enumerate(blocks):
+        for number, start in enumerate(stored.blocks):
             block_target = [*target[:axis], [Runs(start, runs.block)], *target[axis + 1 :]]
-            yield Mapping(_source(names, number), block_target, origin)
+            yield Mapping(stored.source(number), block_target, stored.origin)
 
 
-def numbered_series(dataset: h5py.Dataset, location: str) -> list[Series]:
-    """Return the numbered sources of each mapping that has "%b" in its names."""
+def numbered_series(dataset: h5py.Dataset, location: str) -> list[StoredMapping]:
+    """Return the mappings that have "%b" in their names."""
     if None not in dataset.maxshape:
         return []
-    stored = _stored_mappings(dataset, location)
-    return [Series(mapping.names, len(mapping.blocks)) for mapping in stored if mapping.blocks is not None]
+    return [mapping for mapping in _stored_mappings(dataset, location) if mapping.blocks is not None]
 
 
-def _stored_mappings(dataset: h5py.Dataset, location: str) -> Iterator[_StoredMapping]:
+def _stored_mappings(dataset: h5py.Dataset, location: str) -> Iterator[StoredMapping]:
     properties = dataset.id.get_create_plist()
     shape = dataset.shape
     for index in range(properties.get_virtual_count()):
@@ -92,7 +94,7 @@ def _stored_mappings(dataset: h5py.Dataset, location: str) -> Iterator[_StoredMa
         if axis is not None and (origin is None or _unlimited_axis(origin) is None):
             [runs] = target[axis]
             blocks = range(runs.start, shape[axis], runs.stride)
-        yield _StoredMapping(names, target, origin, blocks)
+        yield StoredMapping(names, target, origin, blocks)
 
 
 def source_names(dataset: h5py.Dataset, location: str) -> tuple[str, ...]:
@@ -107,11 +109,6 @@ def fill_of(dataset: h5py.Dataset, dtype: np.dtype) -> bytes:
     fill = np.asarray(dataset.fillvalue)
     is_bits = fill.dtype.kind != "f" and fill.itemsize == dtype.itemsize  # bfloat16 may be stored as its bits
     return fill.astype(dataset.dtype if is_bits else dtype).tobytes()
-
-
-def _source(names: tuple[str, str], block: int | str) -> External:
-    file, name = (_SUBSTITUTION.sub(lambda match: "%" if match[1] == "%" else str(block), text) for text in names)
-    return External(file, "/" + name.lstrip("/"))
 
 
 def _selection(space: h5s.SpaceID, location: str) -> Selection | None:
