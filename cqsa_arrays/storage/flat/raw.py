@@ -50,11 +50,7 @@ def checked(array: FlatArray, path: str, argument: str) -> FlatArray:
     if array.offset == 0 and array.nbytes != size:
         found = f"{path} of {size} bytes"
         expected = f"{array.nbytes} bytes, as shape and type give"
-        remedy = (
-            ""
-            if size < array.nbytes
-            else f"If the elements follow a header, append its size in bytes, as in {EXAMPLE}:128."
-        )
+        remedy = f"If the elements follow a header, append its size in bytes, as in {EXAMPLE}:128."
         sentence = f"{path} has {size} bytes, but this shape and type need {array.nbytes}"
         raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
     return array

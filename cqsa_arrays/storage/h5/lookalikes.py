@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Hashable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Hashable, Iterable
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -61,17 +61,12 @@ def lacks_attributes(path: str, names: Iterable[str], locking: bool | str | None
     return False
 
 
-@contextmanager
-def _opened(path: str, locking: bool | str | None) -> Iterator[h5f.FileID]:
+def _opened(path: str, locking: bool | str | None) -> closing[h5f.FileID]:
     access = None
     if locking is not None:
         access = h5p.create(h5p.FILE_ACCESS)
         access.set_file_locking(bool(locking), locking == "best-effort")
-    file = h5f.open(os.fsencode(path), h5f.ACC_RDONLY, access)
-    try:
-        yield file
-    finally:
-        file.close()
+    return closing(h5f.open(os.fsencode(path), h5f.ACC_RDONLY, access))
 
 
 def _outline_in(file: h5f.FileID, name: str, status: os.stat_result) -> Outline | None:

@@ -101,7 +101,6 @@ class RepeatedHeads(ConvertedSource):
         self.shape = (batch, heads * times, tokens, dim)
         self.token_major = False
         self._times = times
-        self.layout = original.layout
         if "h" not in self.layout.name:
             self.layout = Layout("hnd" if batch == 1 else "bhnd")
         self.description = f"{self._how_read}, each head {times} times"
