@@ -16,8 +16,7 @@ from ...system.library_internals import (
     pandas_contents,
     xarray_wrapped,
 )
-from ..metadata.conventions import library_of
-from ..metadata.views import viewed_dataset
+from ..metadata.conventions import library_of, owner_of_attributes
 
 # An array whose file is closed or gone cannot be traced. It raises an error when it is read.
 _UNTRACEABLE = (KeyError, TypeError, ValueError, OSError)
@@ -28,8 +27,7 @@ def backing_arrays(array: Any) -> Iterator[Any]:
     with suppress(*_UNTRACEABLE):
         match library_of(array):
             case "h5py":
-                viewed = viewed_dataset(array)
-                dataset = array if viewed is None else viewed
+                dataset = owner_of_attributes(array)
                 if dataset and hasattr(type(dataset), "is_virtual"):
                     yield dataset
             case "dask":

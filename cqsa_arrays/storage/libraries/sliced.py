@@ -215,10 +215,10 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Like ``read_slice``, but masked elements stay masked."""
     refuse_changing_rows(array, argument)
     with read_errors(argument, key):
+        owner = owner_of_attributes(array)
         if library_of(array) == "h5py":
-            dataset = viewed_dataset(array)
-            refuse_placeholder(array if dataset is None else dataset, argument)
-        refuse_open_matlab_object(owner_of_attributes(array), argument)
+            refuse_placeholder(owner, argument)
+        refuse_open_matlab_object(owner, argument)
         block = _stored_slice(sliceable(array, argument), key, argument)
     encoding = encoding_of(array, block.dtype, argument, elements=block)
     return block if encoding is None else encoding.decoded(block, argument)
@@ -479,10 +479,6 @@ class SlicedInput(Source):
             raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype} instead of {self.dtype}.")
         return block
 
-    @property
-    def _reads_stored_chunks(self) -> bool:
-        return self.chunks is not None and self.chunks == self._stored_chunks
-
     def _library_slice(self, key: tuple[Any, ...], *, cuts_chunks: bool = False) -> np.ndarray:
         """Return the elements at ``key`` as the library gives them, masked or not.
 
@@ -490,7 +486,8 @@ class SlicedInput(Source):
         """
         if self._recomputation_watch is not None:
             self._recomputation_watch.count_slice(self.array, self._label, self._token_axis)
-        cache = self.netcdf_cache if self._reads_stored_chunks and not cuts_chunks else None
+        reads_stored_chunks = self.chunks is not None and self.chunks == self._stored_chunks
+        cache = self.netcdf_cache if reads_stored_chunks and not cuts_chunks else None
         with self._lock, nullcontext() if cache is None else cache.limited():
             return _stored_slice(self._array, key, self._label)
 
@@ -556,10 +553,6 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         self._kept = kept if kept is not None and kept.repeats_work(layout.name.index("d")) else None
         self._kept_bytes = 0  # its size, if the budget has room for it
 
-    @property
-    def _reads_stored_chunks(self) -> bool:
-        return super()._reads_stored_chunks and not self.positions
-
     def _use_chunks(self, chunks: tuple[int, ...] | None) -> None:
         """Read the array as one that has these ``chunks``."""
         self.close()
@@ -599,6 +592,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
             self._kept.values = None
 
     def _library_slice(self, key: tuple[Any, ...], *, cuts_chunks: bool = False) -> np.ndarray:
+        cuts_chunks |= bool(self.positions)  # reordered slices jump between chunks
         watch = self._recomputation_watch
         if watch is None or not self._is_key_vector:
             return super()._library_slice(key, cuts_chunks=cuts_chunks)

@@ -10,9 +10,8 @@ import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.recipes import has_labels
 from ...system.library_internals import dask_prototype, xarray_contents
-from ..metadata.conventions import library_of
+from ..metadata.conventions import library_of, owner_of_attributes
 from ..metadata.quantities import is_unit, stated_unit
-from ..metadata.views import viewed_dataset
 
 # The attributes by which an array says more than its elements do.
 MEANINGS = frozenset(("mask", "unit", "units", "attrs"))
@@ -31,9 +30,7 @@ def mask_of(array: Any) -> Any:
 
 def unit_of(array: Any) -> Any:
     """Return the unit of a quantity, or else the attribute ``units`` of an array in a file; None if it has neither."""
-    dataset = viewed_dataset(array)
-    if dataset is not None:
-        array = dataset
+    array = owner_of_attributes(array)
     inner = _inner_array(array)
     unit = None if inner is None else unit_of(inner)
     if unit is not None:
