@@ -6,9 +6,10 @@ that there may be millions of them.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol, Self
+from typing import ClassVar, Protocol, Self
 
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
@@ -45,60 +46,19 @@ class Task(Protocol):
         """Return the distinct key ranges of the steps."""
 
 
-class Cover(Protocol):
-    """A partition of the visible (query, key) pairs into tasks 0 .. task_count - 1.
-
-    Any two query ranges of a cover are the same or disjoint: a partial state belongs to one query range.
-
-    The covers of this package derive from ``CoverBase``.
-    """
-
-    @property
-    def name(self) -> str:
-        """Name of this kind of cover in plans and reports."""
-
-    @property
-    def queries(self) -> Cut:
-        """The division of the query rows into chunks."""
-
-    @property
-    def keys(self) -> Cut:
-        """The division of the key rows into chunks."""
-
-    @property
-    def mask(self) -> Mask:
-        """The mask, which says what keys a row sees."""
-
-    def under(self, mask: Mask) -> Self:
-        """Return the same cover under another mask."""
-
-    @property
-    def task_count(self) -> int:
-        """Number of tasks; some may have no step."""
-
-    def task(self, index: int) -> Task:
-        """Return task ``index``, or raise IndexError."""
-
-    def tasks(self, among: Sequence[int] | None = None) -> Iterator[Task]:
-        """Yield, in order, the tasks that have a step or that complete rows. ``among`` restricts their indices.
-
-        The others have nothing to do, and skipping them takes no time.
-        """
-
-    def finished_by(self, index: int) -> Iterator[Range]:
-        """Yield the query ranges that task ``index`` completes, when tasks run in order.
-
-        Over all tasks, each query row is returned exactly once, even if it sees no key.
-        """
-
-
 @dataclass(frozen=True)
-class CoverBase:
-    """What the built-in covers share: one task for each query chunk."""
+class Cover(ABC):
+    """A partition of the (query, key) pairs that ``mask`` shows into tasks 0 .. task_count - 1.
+
+    ``queries`` and ``keys`` divide the rows into chunks. There is one task for each query chunk. Any two query ranges
+    of a cover are the same or disjoint: a partial state belongs to one query range.
+    """
 
     queries: Cut
     keys: Cut
     mask: Mask
+    # The name of this kind of cover in plans and reports.
+    name: ClassVar[str]
 
     def __post_init__(self) -> None:
         for argument, cut in (("queries", self.queries), ("keys", self.keys)):
@@ -107,11 +67,31 @@ class CoverBase:
                 raise ArgumentError(argument, cut, expected, "Cut the tokens into whole tiles.")
 
     def under(self, mask: Mask) -> Self:
+        """Return the same cover under another mask."""
         return self if mask is self.mask else replace(self, mask=mask)
 
     @property
     def task_count(self) -> int:
+        """Number of tasks; some may have no step."""
         return len(self.queries)
+
+    @abstractmethod
+    def task(self, index: int) -> Task:
+        """Return task ``index``, or raise IndexError."""
+
+    @abstractmethod
+    def tasks(self, among: Sequence[int] | None = None) -> Iterator[Task]:
+        """Yield, in order, the tasks that have a step or that complete rows. ``among`` restricts their indices.
+
+        The others have nothing to do, and skipping them takes no time.
+        """
+
+    @abstractmethod
+    def finished_by(self, index: int) -> Iterator[Range]:
+        """Yield the query ranges that task ``index`` completes, when tasks run in order.
+
+        Over all tasks, each query row is returned exactly once, even if it sees no key.
+        """
 
     def _check_index(self, index: int) -> None:
         if not 0 <= index < self.task_count:

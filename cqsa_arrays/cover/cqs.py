@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from ..scoring.ranges import Cut, Range
 from ..system.caches import lazy_attribute
 from ..system.errors import ArgumentError
-from .base import CoverBase, Step
+from .base import Cover, Step
 from .difference import difference_set
 
 # Number of chunk pairs that are processed together, so that their arrays stay in cache.
@@ -86,7 +86,7 @@ class QuorumTask:
 
 
 @dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
-class CqsCover(CoverBase):
+class CqsCover(Cover):
     """c tasks over c query chunks and c key chunks, for every c >= 1; each task needs about l/c of the tokens.
 
     >>> from cqsa_arrays.scoring.masking.intervals import Causal

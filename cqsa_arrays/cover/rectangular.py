@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
-from .base import CoverBase, Step
+from .base import Cover, Step
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class TileTask:
 
 
 @dataclass(frozen=True, slots=True)
-class RectangularCover(CoverBase):
+class RectangularCover(Cover):
     """Task i is query tile i against all key blocks; there may be any number of tiles and of blocks.
 
     ``at_once``: each task is a single step, for key blocks that can all be resident. Under a causal mask each tile then
