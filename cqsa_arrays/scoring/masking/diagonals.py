@@ -13,7 +13,7 @@ from .base import Mask, joined
 from .condition import Condition, grid_of, intervals_of, parts_of
 from .entry_bands import EntryTables
 from .grid import GridWindow
-from .grid_axes import Axis, Reach, moved
+from .grid_axes import Axis, Reach
 from .head_masks import HeadMasks
 from .intervals import PiecewiseMask
 from .segment_ids import Segments, segments_of_tree
@@ -174,7 +174,7 @@ def bands_of(mask: Mask) -> tuple[Range, ...] | None:
         if len(mask.axes) > 1:
             return None
         shift = mask.first_query - mask.first_key
-        return tuple(moved(differences, shift) for differences in mask.reaches[0].differences)
+        return tuple(differences.shifted(shift) for differences in mask.reaches[0].differences)
     bands = []
     for layer in mask.layers:
         if not isinstance(layer, PiecewiseMask) or layer.table.shape[1] > 1:

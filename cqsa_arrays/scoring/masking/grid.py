@@ -19,7 +19,7 @@ from ...system.caches import lazy_attribute
 from ..ranges import Range
 from ..recipes import attachments_of, keeps_labels
 from .base import ANY, TABLE_ROW_BYTES, IntervalMask, Mask, Sizes, joined
-from .grid_axes import Axis, Reach, count_pairs, moved, simplified, visible_runs
+from .grid_axes import Axis, Reach, count_pairs, simplified, visible_runs
 from .intervals import layered, piecewise
 from .patterns import Integers
 from .tables import END, HIGH, LOW, MAX_TOKENS, START, Table
@@ -121,12 +121,12 @@ class GridWindow(Mask):
         return self.runs_within(self.reaches, rows)
 
     def pairs(self, queries: Range, keys: Range) -> int:
-        return count_pairs(self.reaches, moved(queries, self.first_query), moved(keys, self.first_key))
+        return count_pairs(self.reaches, queries.shifted(self.first_query), keys.shifted(self.first_key))
 
     def runs_within(self, reaches: Sequence[Reach], rows: Range) -> tuple[Range, ...]:
         """Return ``runs`` for a part of the window."""
-        runs = visible_runs(reaches, moved(rows, self.first_query))
-        return joined(moved(run, -self.first_key) & ANY for run in runs) if self.first_key else runs
+        runs = visible_runs(reaches, rows.shifted(self.first_query))
+        return joined(run.shifted(-self.first_key) & ANY for run in runs) if self.first_key else runs
 
     def bounds_at(self, lines: Sequence[GridLine], rows: Integers) -> Integers:
         """Return the ``bounds`` of some layers at these ``rows``, (2, layers, rows)."""
@@ -205,14 +205,14 @@ class GridWindow(Mask):
         for length, all_differences in reversed(self.reaches):
             if len(bands) * sum(map(len, all_differences)) <= _MAX_BANDS:
                 steps = [step for differences in all_differences for step in range(differences.start, differences.stop)]
-                bands = list(joined(moved(band, step * stride) for step in steps for band in bands))
+                bands = list(joined(band.shifted(step * stride) for step in steps for band in bands))
             else:  # too many: fill the gaps between them
                 ends = [
                     (differences.start * stride, (differences.stop - 1) * stride) for differences in all_differences
                 ]
                 bands = list(joined(Range(first + bands[0].start, last + bands[-1].stop) for first, last in ends))
             stride *= length
-        bands = [moved(band, self.first_query - self.first_key) for band in bands]
+        bands = [band.shifted(self.first_query - self.first_key) for band in bands]
         return layered(piecewise(np.array([(-END, band.start, 1, band.stop, 1)]).T, self.sizes[2:]) for band in bands)
 
     def shifted(self, rows: int) -> GridWindow:
@@ -290,7 +290,7 @@ class GridLine(IntervalMask):
         return self.grid.runs_within(self._reaches, rows)
 
     def pairs(self, queries: Range, keys: Range) -> int:
-        return count_pairs(self._reaches, moved(queries, self.grid.first_query), moved(keys, self.grid.first_key))
+        return count_pairs(self._reaches, queries.shifted(self.grid.first_query), keys.shifted(self.grid.first_key))
 
     def shifted(self, rows: int) -> GridLine:
         return replace(self, grid=self.grid.shifted(rows))

@@ -47,12 +47,7 @@ class Axis:
     def reach(self) -> Reach:
         turns = (-self.length, 0, self.length) if self.wraps else (0,)
         possible = Range(1 - self.length, self.length)
-        return Reach(self.length, joined(moved(self.offsets, turn) & possible for turn in turns))
-
-
-def moved(tokens: Range, distance: int) -> Range:
-    """Return the range that begins ``distance`` later."""
-    return Range(tokens.start + distance, tokens.stop + distance)
+        return Reach(self.length, joined(self.offsets.shifted(turn) & possible for turn in turns))
 
 
 def simplified(axes: Iterable[Axis]) -> tuple[Axis, ...]:
@@ -174,8 +169,8 @@ def _runs(reaches: Sequence[Reach], queries: Range, cells: int) -> Iterator[Rang
     for coordinate in {queries.start // stride, (queries.stop - 1) // stride}:
         if whole.start <= coordinate < whole.stop:
             continue
-        part = moved(queries, -coordinate * stride) & Range(0, stride)
+        part = queries.shifted(-coordinate * stride) & Range(0, stride)
         inner_runs = joined(_runs(inner_reaches, part, stride))
         for slices in neighbours(Range(coordinate, coordinate + 1)):
             for start in range(slices.start * stride, slices.stop * stride, stride):
-                yield from (moved(run, start) for run in inner_runs)
+                yield from (run.shifted(start) for run in inner_runs)
