@@ -59,8 +59,7 @@ def edges_of(mask: Mask, batch: Range, heads: Range, rows: Range) -> Edges:
         first_uses: dict[Mask, int] = {}
         numbers = np.array([first_uses.setdefault(mask.of(*position), len(first_uses)) for position in positions])
         pieces = _rectangles_of_masks(list(first_uses), rows)
-    lists = _lists_of_edges(pieces, int(numbers.max()) + 1, rows)
-    return Edges(np.concatenate([len(numbers) + lists.starts[numbers], lists.words]), lists.group_starts)
+    return _edges_of_pieces(pieces, numbers, rows)
 
 
 def _rectangles_of_masks(masks: list[Mask], rows: Range) -> Rectangles:
@@ -70,21 +69,13 @@ def _rectangles_of_masks(masks: list[Mask], rows: Range) -> Rectangles:
     return Rectangles(piece_rows, keys, slopes, np.arange(len(masks)).repeat([part.shape[2] for part in parts]))
 
 
-class _Lists(NamedTuple):
-    """The ``words`` of the lists of several masks, the index at which each list ``starts``, and their groups."""
-
-    words: Integers
-    starts: Integers
-    group_starts: Integers
-
-
-def _lists_of_edges(pieces: Rectangles, masks: int, rows: Range) -> _Lists:
-    """Return the lists of this many ``masks``, which own the ``pieces``."""
+def _edges_of_pieces(pieces: Rectangles, numbers: Integers, rows: Range) -> Edges:
+    """Return the edges of the masks that own the ``pieces``. ``numbers`` gives the mask of each entry and head."""
     (first_rows, row_stops), (low, high), slopes, owners = pieces
     at = np.stack([low - slopes[0] * first_rows, high - slopes[1] * (row_stops - 1)]).clip(-END, END)
     # Lay the rows of the masks end to end. The last border of each mask begins a segment that stays empty.
     stride = len(rows) + 1
-    origins = np.arange(masks) * stride
+    origins = np.arange(numbers.max() + 1) * stride
     piece_places = pieces.rows - rows.start + origins[owners]
     places = distinct(origins, origins + len(rows), *piece_places)
     border_masks, borders = np.divmod(places, stride)
@@ -115,11 +106,11 @@ def _lists_of_edges(pieces: Rectangles, masks: int, rows: Range) -> _Lists:
 
     # If an inner edge of a segment moves, each of its rows is a group.
     edge_segments = segments[order].repeat(2)
-    numbers = np.arange(len(edges))
-    is_inner = (numbers > first_edges[edge_segments]) & (numbers < first_edges[edge_segments + 1] - 1)
+    indices = np.arange(len(edges))
+    is_inner = (indices > first_edges[edge_segments]) & (indices < first_edges[edge_segments + 1] - 1)
     moving = np.unique(edge_segments[is_inner & (edges % 2 == 1)])
     group_starts = distinct(borders, consecutive(borders[moving], np.diff(borders)[moving]))
-    return _Lists(words, list_starts, group_starts)
+    return Edges(np.concatenate([len(numbers) + list_starts[numbers], words]), group_starts)
 
 
 def _table_of(layer: IntervalMask, rows: Range) -> Table:
