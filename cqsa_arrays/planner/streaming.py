@@ -89,17 +89,7 @@ def _block_runs(mask: Mask, rows: Range, keys: Cut) -> list[Range]:
     """Return the numbers of the blocks of ``keys`` that ``rows`` see, as disjoint ranges."""
     if len(rows) == 0:
         return []
-    block_runs = []
-    uncounted = 0  # the first block that is not yet in a range
-    for run in mask.runs(rows):
-        start = max(run.start, 0)
-        stop = min(run.stop, keys.tokens)
-        if start < stop:
-            first = max(keys.index_of(start), uncounted)
-            uncounted = keys.index_of(stop - 1) + 1
-            if first < uncounted:
-                block_runs.append(Range(first, uncounted))
-    return block_runs
+    return list(keys.index_runs(mask.runs(rows)))
 
 
 def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:

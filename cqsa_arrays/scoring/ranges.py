@@ -100,19 +100,25 @@ class Cut:
         # Chunk i begins at tile tiles * i // parts; of the chunks that begin at one tile, only the last is not empty.
         return ((token // self.tile + 1) * self.parts - 1) // tiles
 
+    def index_runs(self, ranges: Iterable[Range]) -> Iterator[Range]:
+        """Yield the indices of the chunks that sorted and disjoint ``ranges`` meet, as disjoint ranges."""
+        next_index = 0  # the first chunk that is not yet in a range
+        for tokens in ranges:
+            start = max(tokens.start, 0)
+            stop = min(tokens.stop, self.tokens)
+            if start < stop:
+                first = max(self.index_of(start), next_index)
+                next_index = self.index_of(stop - 1) + 1
+                if first < next_index:
+                    yield Range(first, next_index)
+
     def overlapping(self, ranges: Iterable[Range]) -> Iterator[Range]:
         """Yield the chunks that hold tokens of ``ranges``, which must be sorted and disjoint: once each, in order."""
-        next_index = 0
-        for tokens in ranges:
-            part = tokens & Range(0, self.tokens)
-            if not len(part):
-                continue
-            last = self.index_of(part.stop - 1)
-            for index in range(max(next_index, self.index_of(part.start)), last + 1):
+        for indices in self.index_runs(ranges):
+            for index in range(indices.start, indices.stop):
                 chunk = self[index]
                 if len(chunk):
                     yield chunk
-            next_index = last + 1
 
     @property
     def longest(self) -> int:
