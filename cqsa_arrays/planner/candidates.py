@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from math import ceil
+from math import ceil, prod
 from typing import NamedTuple
 
 from ..cover import Cover, CqsCover, RectangularCover, set_size
@@ -131,12 +131,6 @@ def _key_heads(problem: Problem, group: tuple[int, int]) -> int:
     return batches * ceil_div(heads, problem.heads_per_key) * problem.heads_per_row
 
 
-def _query_heads(group: tuple[int, int]) -> int:
-    """Return the number of query heads in a group, over all its batch entries."""
-    batches, heads = group
-    return batches * heads
-
-
 def _is_one_launch(problem: Problem, keys: int) -> bool:
     """Whether a GPU finishes the rows of a step in one launch, if that step has all their ``keys``."""
     return problem.is_short_step(keys) and OnGpu.of(problem.reduction).finishes_in_one_launch(problem)
@@ -180,7 +174,7 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
     """Return the block sizes for ``chunks`` chunks: a quorum's key chunks are resident, query chunks are streamed."""
     queries = Cut(problem.query_tokens, chunks, machine.tile_tokens)
     keys = Cut(problem.key_tokens, chunks, machine.tile_tokens)
-    group_heads = _query_heads(group)
+    group_heads = prod(group)
     state: StateLayout | None = problem.state_beside_result if states == MEMORY else problem.state
     state_rows = problem.query_tokens
     if machine.gpu:
@@ -248,7 +242,7 @@ def rectangular_residency(
     key_parts = ceil_div(problem.key_tokens, key_block)
     queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
     keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
-    group_heads = _query_heads(group)
+    group_heads = prod(group)
     groups = problem.batch * problem.query_heads / group_heads
 
     sliding = sliding_slots(problem, queries, keys) if keys_stay else None

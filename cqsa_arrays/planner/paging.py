@@ -168,7 +168,8 @@ class _Search:
             if self.keeps_cqs:
                 return
         if Blocked.of(problem.reduction).block_rows(problem, gpu=True):  # such an operation sets its own lengths
-            yield from filter(self._fits, rectangular_candidates(problem, self.machine, self._budget_bytes, self.lanes))
+            candidates = rectangular_candidates(problem, self.machine, self.plan.budget.memory_bytes, self.lanes)
+            yield from filter(self._fits, candidates)
             return
         for group in groups:
             yield from self._streaming_candidates(group)
@@ -321,10 +322,6 @@ class _Search:
     def _tile_s(self) -> float:
         """The time of a query tile that hides Python."""
         return PYTHON_FACTOR * (self.machine.rates.tile_s + self.machine.rates.launch_s)
-
-    @property
-    def _budget_bytes(self) -> int:
-        return self.plan.budget.memory_bytes
 
     @lazy_attribute
     def _problem_in_ram(self) -> Problem:

@@ -23,7 +23,7 @@ from ..skipping.order import Order
 from ..skipping.verdict import Verdict
 from ..storage.sources.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache
-from ..system.json_text import compact, plain
+from ..system.json_text import compact
 from .groups import COLUMNS, ROWS, WHOLE
 from .operands import Operand, Result
 from .protocols import Fusing, Reshaping, Scored
@@ -337,12 +337,8 @@ class Problem:
         """The order of the tokens, if they are sorted in space."""
         return None if self.skipping is None else self.skipping.order
 
-    def to_dict(self) -> dict[str, object]:
-        """Return the problem as JSON-compatible values."""
-        return plain(self.json_record())
-
     def json_record(self) -> dict[str, Any]:
-        """Return ``to_dict`` as a record of ``system.json_text``."""
+        """Return the problem as a record of ``system.json_text``."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
         for entry in operands.values():  # outputs store this, and must not depend on the file system of an input
             del entry["window_bytes"], entry["map_obstacle"], entry["head_repeats"], entry["patches"], entry["pieces"]
