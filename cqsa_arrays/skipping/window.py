@@ -28,7 +28,7 @@ from .padding import KEY_BYTES, unpadded
 from .reading import HAS_NAN_POINT, IS_SPECIAL, Head, Side
 from .verdict import WINDOW, Verdict
 from .visibility import Shown
-from .window_masks import BIAS_SLACK, UNBOUNDED, BlockReaches, narrow_layer
+from .window_masks import BIAS_SLACK, UNBOUNDED, narrow_layer
 
 # Bounds of products grow by this factor, because a GPU rounds scaled queries to 16 bits, and bfloat16 errs by 2^-8.
 PRODUCT_SLACK = 1 + 2**-6
@@ -295,10 +295,10 @@ class WindowPass(FirstPass):
             return mask
         rows = self.queries.tokens
         later_blocks = blocks_of(rows)[1 : len(reaches)]
-        block_reaches = BlockReaches(reaches, np.array([block.start for block in later_blocks], np.int64))
+        borders = np.array([block.start for block in later_blocks], np.int64)
         bias = cast(DistanceBias, self.attention.bias)
         layers = cast(Sequence[PiecewiseMask], mask.layers)
-        return layered(narrow_layer(layer, block_reaches, bias, rows, self.keys.tokens) for layer in layers)
+        return layered(narrow_layer(layer, reaches, borders, bias, rows, self.keys.tokens) for layer in layers)
 
 
 def _touched_blocks(runs: Sequence[Range], tokens: int) -> np.ndarray:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -15,17 +16,6 @@ from ..scoring.scores.bias import DistanceBias
 UNBOUNDED = -1
 # The relative room for the rounding of biases, which are float32: the error of 256 roundings.
 BIAS_SLACK = 2**-16
-
-
-class BlockReaches(NamedTuple):
-    """The ``reaches`` of consecutive blocks of rows. All blocks but the first begin at the ``borders``."""
-
-    reaches: tuple[int, ...]
-    borders: np.ndarray
-
-    def at(self, rows: np.ndarray) -> np.ndarray:
-        """Return the reach of each of the ``rows``."""
-        return np.take(self.reaches, self.borders.searchsorted(rows, "right"))
 
 
 class _Pieces(NamedTuple):
@@ -43,16 +33,19 @@ class _Pieces(NamedTuple):
 
 
 def narrow_layer(
-    layer: PiecewiseMask, reaches: BlockReaches, bias: DistanceBias, rows: int, keys: int
+    layer: PiecewiseMask, reaches: Sequence[int], borders: np.ndarray, bias: DistanceBias, rows: int, keys: int
 ) -> PiecewiseMask:
     """Return the part of a ``layer`` that lies within the window of each row.
+
+    Each block of rows has one of the ``reaches``. All blocks but the first begin at the ``borders``.
 
     The *centre* of a window holds the distances (key - row) of the bias's table, from ``bias.first`` to ``bias.last``.
     If that lies outside of the row's interval of keys, the nearer end of the interval is the centre. The window extends
     by the reach on each side.
     """
-    pieces = _cut_pieces(layer, reaches.borders, bias, rows, keys)
-    window = _window_table(pieces, reaches.at(pieces.start), bias, rows, keys)
+    pieces = _cut_pieces(layer, borders, bias, rows, keys)
+    reach = np.take(reaches, borders.searchsorted(pieces.start, "right"))
+    window = _window_table(pieces, reach, bias, rows, keys)
     return piecewise(tables.common(layer.table, window), layer.sizes[2:])
 
 
