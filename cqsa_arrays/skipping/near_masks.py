@@ -10,7 +10,7 @@ from ..scoring.masking import algebra
 from ..scoring.masking.base import ANY, Mask
 from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, Window
-from ..scoring.masking.patterns import of_intervals, runs_of
+from ..scoring.masking.patterns import Outline, of_intervals, runs_of
 from .arrangement import QUERY_KINDS, Arrangement
 from .clouds import HIDDEN
 from .reading import Head
@@ -18,24 +18,25 @@ from .reading import Head
 
 def near_mask(runs: Sequence[np.ndarray], visible: Mask, heads: int) -> Mask:
     """Return the ``visible`` pairs among the ``runs`` of each batch entry and each of its ``heads``."""
-    masks = []
-    for number, (rows, low, high) in enumerate(runs):
-        entry, head = divmod(number, heads)
+
+    def of_head(entry: int, head: int) -> Outline:
+        rows, low, high = runs[entry * heads + head]
         first_runs, leaf_starts = runs_of(rows)
         runs_per_leaf = np.diff(first_runs, append=len(rows))
         near = of_intervals(leaf_starts, runs_per_leaf, low, high, (ANY, ANY))
-        mask, is_exact = algebra.combined("and", near, visible.of(entry, head))
-        assert is_exact, "the visible pairs have few layers"
-        masks.append(mask)
-    return _of_heads(masks, heads)
+        return algebra.combined("and", near, visible.of(entry, head))
+
+    mask, is_exact = algebra.per_head(of_head, len(runs) // heads, heads)
+    assert is_exact, "the visible pairs have few layers"
+    return mask
 
 
 def sorted_intervals(queries: Arrangement, keys: Arrangement, hides_own: Callable[[Head], bool]) -> Mask:
     """Return the caller's mask in sorted order, where each group of tokens is all hidden or all shown."""
     batch, heads, _ = queries.order.shape
     _, key_heads, key_tokens = keys.order.shape
-    masks = []
-    for entry, head in np.ndindex(batch, heads):
+
+    def of_head(entry: int, head: int) -> Mask:
         sizes = queries.group_sizes[entry, head]
         visible_keys = keys.visible_keys((entry, head * key_heads // heads))
         is_shown = QUERY_KINDS[sizes > 0] != HIDDEN
@@ -47,10 +48,6 @@ def sorted_intervals(queries: Arrangement, keys: Arrangement, hides_own: Callabl
             mask = of_intervals(starts, is_shown.astype(np.int64), low, low + visible_keys, (ANY, ANY))
         if hides_own((entry, head)):
             mask &= algebra.inverted(Window(0, 0)).intervals
-        masks.append(mask)
-    return _of_heads(masks, heads)
+        return mask
 
-
-def _of_heads(masks: Sequence[Mask], heads: int) -> Mask:
-    """Return one mask from a flat list that has ``heads`` masks for each batch entry."""
-    return head_masks([masks[first : first + heads] for first in range(0, len(masks), heads)])
+    return head_masks([[of_head(entry, head) for head in range(heads)] for entry in range(batch)])

@@ -259,22 +259,13 @@ class PointPass(FirstPass):
 
     @lazy_attribute
     def _with_k_as_q(self) -> Self:
-        return replace(self, queries=self.queries.reading({"q": self.keys.points}))
+        sources = {**self.queries.sources, "q": self.keys.points}
+        return replace(self, queries=replace(self.queries, sources=sources))
 
     @lazy_attribute
     def _q_is_copy_of_k(self) -> bool:
-        return not self._sorting.is_square and self._q_equals_k()
-
-    @property
-    def _sorts_only_if_q_equals_k(self) -> bool:
-        """Whether the points can be sorted only if q is a copy of k. A plan reads no input, so it cannot tell."""
-        if self._sorts:
-            return False
-        may_be_copy = not self._sorting.is_square and self.queries.points.shape == self.keys.points.shape
-        return may_be_copy and self._with_k_as_q._sorts
-
-    def _q_equals_k(self) -> bool:
-        if self.queries.points.shape != self.keys.points.shape:
+        """Whether q is another array than k, with the same elements."""
+        if not self._q_may_be_copy_of_k:
             return False
         for head in self.keys.heads:
             for tokens in self.resources.slices(self.keys.tokens, self.keys.point_bytes):
@@ -286,6 +277,15 @@ class PointPass(FirstPass):
         queries = read_block(self.queries.points, head, tokens, self.keys.dtype)
         keys = read_block(self.keys.points, head, tokens, self.keys.dtype)
         return np.array_equal(queries, keys, equal_nan=True)
+
+    @property
+    def _q_may_be_copy_of_k(self) -> bool:
+        return not self._sorting.is_square and self.queries.points.shape == self.keys.points.shape
+
+    @property
+    def _sorts_only_if_q_equals_k(self) -> bool:
+        """Whether the points can be sorted only if q is a copy of k. A plan reads no input, so it cannot tell."""
+        return not self._sorts and self._q_may_be_copy_of_k and self._with_k_as_q._sorts
 
     @property
     def _held_room_bytes(self) -> int:
@@ -328,15 +328,13 @@ class PointPass(FirstPass):
 
     def _in_search_order(self, settings: Settings) -> Arranged:
         """Return the inputs as the search needs them: sorted in space, or left as they are stored."""
-        arrangements = self._arrange() if settings.sorts else ()
-        return self._sort_inputs(arrangements)
-
-    def _arrange(self) -> tuple[Arrangement, ...]:
-        """Return the sorted order of each side."""
-        return Arranger(
+        if not settings.sorts:
+            return Arranged((), None)
+        arranger = Arranger(
             self.queries, self.keys, self.visibility, self._sorting.is_square, self._keys_for_nan, self._factors,
             self.resources, self._sorting.spare_bytes,
-        ).run()  # fmt: skip
+        )  # fmt: skip
+        return self._sort_inputs(arranger.run())
 
     @property
     def _keys_for_nan(self) -> int:

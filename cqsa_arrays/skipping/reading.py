@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from typing import NamedTuple, TypeVar
@@ -133,10 +133,6 @@ class Side:
     @property
     def heads(self) -> list[Head]:
         return list(product(range(self.points.shape[0]), range(self.points.shape[1])))
-
-    def reading(self, others: Mapping[str, TokenSource]) -> Side:
-        """Return this side with the inputs that ``others`` names replaced."""
-        return replace(self, sources={name: others.get(name, source) for name, source in self.sources.items()})
 
     def read(self, head: Head, tokens: Range, resources: Resources) -> Scan:
         """Read a slice of the points of one head. The other inputs may be much wider, and are read in parts."""
