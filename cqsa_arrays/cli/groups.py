@@ -55,12 +55,3 @@ def flag(group: OptionGroup, names: str, text: str, **settings: Any) -> Option:
 def positional(dest: str, metavar: str, text: str, **settings: Any) -> Option:
     """Return a positional argument that names a file."""
     return Option(OptionGroup.FILES, (dest,), {"metavar": metavar, "help": text, **settings})
-
-
-def listed(names: Sequence[str]) -> str:
-    """Return ``names`` as a list in a sentence.
-
-    >>> listed(["bash", "zsh", "fish"])
-    'bash, zsh or fish'
-    """
-    return f"{', '.join(names[:-1])} or {names[-1]}"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from ..system.wording import joined_words
 from . import values
-from .groups import Option, OptionGroup, flag, listed, option, positional
+from .groups import Option, OptionGroup, flag, option, positional
 from .single_values import SingleValue
 
 _CONTENTS = {"q": "the queries", "k": "the keys", "v": "the values"}
@@ -39,16 +40,16 @@ OVERWRITE = flag(OptionGroup.FILES, "--overwrite", "replace the output file if i
 
 def layout(default_text: str, **settings: object) -> Option:
     """Return the option --layout."""
-    text = (
-        f"order of the axes: {listed(values.LAYOUT.words)}, where b is the batch, h the heads, n the tokens and d the"
-    )
-    return option(OptionGroup.FILES, "--layout", values.LAYOUT, f"{text} elements of a token", default_text, **settings)
+    layouts = joined_words(values.LAYOUT.words, "or")
+    letters = "b is the batch, h the heads, n the tokens and d the elements of a token"
+    text = f"order of the axes: {layouts}, where {letters}"
+    return option(OptionGroup.FILES, "--layout", values.LAYOUT, text, default_text, **settings)
 
 
-def dtype(default_text: str, **settings: object) -> Option:
+def dtype(default_text: str, kind: values.Kind = values.DTYPE, **settings: object) -> Option:
     """Return the option --dtype."""
-    text = f"dtype of the output: {listed(values.DTYPE.words)}"
-    return option(OptionGroup.FILES, "--dtype", values.DTYPE, text, default_text, **settings)
+    text = f"dtype of the output: {joined_words(values.DTYPE.words, 'or')}"
+    return option(OptionGroup.FILES, "--dtype", kind, text, default_text, **settings)
 
 
 LAYOUT = layout('the attribute "layout" of the array, or else bhnd, hnd or nd by its number of axes')

@@ -10,10 +10,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from ..operations import Command, collect
+from ..system.wording import joined_words
 from . import input_options as inputs
 from . import run_options as run
 from . import values
-from .groups import Option, OptionGroup, flag, listed, option, positional
+from .groups import Option, OptionGroup, flag, option, positional
 from .values import Kind
 
 SHELLS = ("bash", "zsh", "fish")
@@ -168,7 +169,7 @@ _MAKE = (
     ),
     option(
         OptionGroup.ADVANCED, "--compression", values.FILTER,
-        f"compress the chunks with {listed(values.FILTER.words)}; requires --chunk-tokens", "none",
+        f"compress the chunks with {joined_words(values.FILTER.words, 'or')}; requires --chunk-tokens", "none",
     ),
     run.LOCKING, run.JSON,
 )  # fmt: skip
@@ -176,11 +177,10 @@ _INFO = (
     positional("path", "FILE", "HDF5, .npy, safetensors or Zarr file, or a quoted pattern such as 'part-*.h5'"),
     run.FOLLOW_LINKS, run.LOCKING, run.JSON,
 )  # fmt: skip
-_COPY_DTYPE = option(
-    OptionGroup.FILES, "--dtype", values.DTYPE._replace(words=(*values.DTYPE.words, "same")),
-    f"dtype of the output: {listed(values.DTYPE.words)}",
+_COPY_DTYPE = inputs.dtype(
     'the dtype of the inputs, but integers become floats, except in an image; "same" keeps them, as suits a grid',
-)  # fmt: skip
+    values.DTYPE._replace(words=(*values.DTYPE.words, "same")),
+)
 _SERIES = option(
     OptionGroup.OWN, "--series", values.SERIES,
     'copy series N of a TIFF file, counted from 0, or stack "all" series, which must have the same shape',
@@ -216,7 +216,9 @@ _PLOT = (
     positional("path", "FILE.json", 'timeline written by --trace, or plan printed by "cqsa plan --json"'),
     replace(_OUT, settings={**_OUT.settings, "metavar": "PICTURE"}),
 )
-_SHELL = Option(OptionGroup.OWN, ("shell",), {"choices": SHELLS, "metavar": "SHELL", "help": listed(SHELLS)})
+_SHELL = Option(
+    OptionGroup.OWN, ("shell",), {"choices": SHELLS, "metavar": "SHELL", "help": joined_words(SHELLS, "or")}
+)
 
 COMMANDS: dict[str, CommandOptions] = {
     "attend": _computing(_OUT, _NEW_JOB),

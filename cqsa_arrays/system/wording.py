@@ -152,12 +152,12 @@ def _exports(path: str, kind: type) -> bool:
     return is_listed and getattr(module, kind.__name__, None) is kind
 
 
-def joined_words(words: Sequence[str]) -> str:
+def joined_words(words: Sequence[str], conjunction: str = "and") -> str:
     """Return ``words`` as a list in a sentence.
 
-    >>> joined_words(["q"]), joined_words(["q", "k", "v"])
-    ('q', 'q, k and v')
+    >>> joined_words(["q"]), joined_words(["q", "k", "v"]), joined_words(["q", "k"], "or")
+    ('q', 'q, k and v', 'q or k')
     """
     if len(words) < 2:
         return "".join(words)
-    return f"{', '.join(words[:-1])} and {words[-1]}"
+    return f"{', '.join(words[:-1])} {conjunction} {words[-1]}"
