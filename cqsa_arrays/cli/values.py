@@ -63,17 +63,15 @@ def _window(text: str) -> tuple[int | None, int | None]:
     return left, right
 
 
-def _sizes(text: str) -> list[int]:
-    return [int(size) for size in text.split(",")]
+def _list_of(parse: Callable[[str], Any], text: str) -> list[Any]:
+    """Return the values of the entries of ``text``, which are separated by commas."""
+    return [parse(entry) for entry in text.split(",")]
 
 
-def _radii(text: str) -> list[tuple[int, int]]:
-    """Return the cells before and after a query for each entry, which is one number, or two with a colon."""
-    radii = []
-    for entry in text.split(","):
-        before, colon, after = entry.partition(":")
-        radii.append((int(before), int(after if colon else before)))
-    return radii
+def _radius(text: str) -> tuple[int, int]:
+    """Return the cells before and after a query for one number, or for two with a colon."""
+    before, colon, after = text.partition(":")
+    return int(before), int(after if colon else before)
 
 
 def _axis(text: str) -> int | str:
@@ -83,14 +81,10 @@ def _axis(text: str) -> int | str:
     return int(text) if text.removeprefix("-").isdecimal() else text
 
 
-def _axes(text: str) -> list[int | str]:
-    return [_axis(axis) for axis in text.split(",")]
-
-
 def _list_or_array(parse: Callable[[str], Any], text: str) -> list[Any] | str:
     """Return the numbers of a list, or the text itself if it names a dataset."""
     try:
-        return [parse(number) for number in text.split(",")]
+        return _list_of(parse, text)
     except ValueError:
         if ":" in text or os.path.exists(text):  # a file may hold a single array
             return text
@@ -124,10 +118,10 @@ WHOLE = Kind("N", parse_count, "a whole number, such as 512, 10k or 1e5")
 ROWS = Kind("N", _count_or_all, 'a whole number or "all"')
 SERIES = Kind("N", _series, 'a number, counted from 0, or "all"', ("all",))
 WINDOW = Kind("LEFT,RIGHT", _window, 'two numbers or "all", such as 4095,0')
-SIZES = Kind("N,...", _sizes, "odd numbers, such as 3 or 1,5,5")
-RADII = Kind("R,...", _radii, "whole numbers or BEFORE:AFTER, such as 3 or 4:0,2,2")
+SIZES = Kind("N,...", partial(_list_of, int), "odd numbers, such as 3 or 1,5,5")
+RADII = Kind("R,...", partial(_list_of, _radius), "whole numbers or BEFORE:AFTER, such as 3 or 4:0,2,2")
 AXIS = Kind("AXIS", _axis, "the number or the name of an axis, such as 2 or lon")
-AXES = Kind("AXIS,...", _axes, "numbers or names of axes, such as 0,1 or lat,lon")
+AXES = Kind("AXIS,...", partial(_list_of, _axis), "numbers or names of axes, such as 0,1 or lat,lon")
 NUMBER = Kind("X", float, "a number, such as 0.125 or 1e-3")
 TOLERANCE = Kind("X", _tolerance, "a number, at least 0, such as 1e-6")
 NUMBERS = Kind(
