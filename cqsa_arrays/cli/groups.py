@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import Action, ArgumentError, ArgumentParser, Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -38,6 +39,15 @@ class Option:
     names: tuple[str, ...]
     settings: Mapping[str, Any]
     words: Sequence[str] = ()
+
+
+class SingleValue(Action):
+    """Stores the one value of a mask or a bias. Another value would drop the first, so it is refused."""
+
+    def __call__(self, parser: ArgumentParser, namespace: Namespace, value: Any, typed: str | None = None) -> None:
+        if getattr(namespace, self.dest) not in (None, value):
+            raise ArgumentError(self, "given twice, but only one value can apply. Give it once, with the two combined")
+        setattr(namespace, self.dest, value)
 
 
 def option(group: OptionGroup, names: str, kind: Kind, text: str, default_text: str = "", **settings: Any) -> Option:

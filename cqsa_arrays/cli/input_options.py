@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from ..system.wording import joined_words
 from . import values
-from .groups import Option, OptionGroup, flag, option, positional
-from .single_values import SingleValue
+from .groups import Option, OptionGroup, SingleValue, flag, option, positional
 
 _CONTENTS = {"q": "the queries", "k": "the keys", "v": "the values"}
 

@@ -40,7 +40,6 @@ from ..system.platforms import host
 from . import process
 from .options import OPERATIONS
 from .parser import build_parser, check_input_is_read, check_not_empty, parsed
-from .pipes import PipedOutput
 from .spelling import message_for
 
 CONTINUES_JOBS = ("resume", "lane")
@@ -103,7 +102,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
 
         try_inputs(arguments)  # in child processes, because a damaged file can crash or hang its reader
         subcommand = commands.operation if arguments.command in OPERATIONS else getattr(commands, arguments.command)
-        with redirect_stdout(PipedOutput(sys.stdout)):
+        with redirect_stdout(process.PipedOutput(sys.stdout)):
             outcome = subcommand(arguments)
             sys.stdout.flush()
         return EXIT_CODES[outcome]

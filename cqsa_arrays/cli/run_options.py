@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from ..system.gpu_models import MODELS
 from . import values
-from .groups import Option, OptionGroup, flag, option
-from .single_values import SingleValue
+from .groups import Option, OptionGroup, SingleValue, flag, option
 from .values import Kind
 
 # ---- memory and devices
