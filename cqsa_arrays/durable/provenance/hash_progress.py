@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
+from itertools import count
 
 from ...engine.progress import ShareBar
 from ...storage.base.dtypes import SLICE_BYTES
@@ -18,41 +19,31 @@ def hash_with_bar(
     names_by_array: dict[Hashable, list[str]] = {}
     for name, record in known.items():
         names_by_array.setdefault(array_key(record, sources[name]), []).append(name)
-    total_bytes = sum(known[names[0]].element_bytes for names in names_by_array.values())
+    total_bytes = max(1, sum(known[names[0]].element_bytes for names in names_by_array.values()))
     hashed: dict[str, KnownInput] = {}
+    done_bytes = 0
+
+    def show(read_bytes: int) -> None:
+        bar.reach((done_bytes + read_bytes) / total_bytes)
+
     for names in names_by_array.values():
-        meter = _Meter(sources[names[0]], known[names[0]].element_bytes, total_bytes, bar, check)
-        hashed |= with_full_hashes({name: known[name] for name in names}, sources, meter.check)
-        meter.finish()
+        size_bytes = known[names[0]].element_bytes
+        showing_check = _showing(check, sources[names[0]], size_bytes, show)
+        hashed |= with_full_hashes({name: known[name] for name in names}, sources, showing_check)
+        show(size_bytes)
+        done_bytes += size_bytes
     return hashed
 
 
-class _Meter:
-    """Advances ``bar`` while ``source`` is hashed, which has ``size_bytes`` of the ``total_bytes`` of all arrays."""
+def _showing(check: Check, source: Source, size_bytes: int, show: Callable[[int], None]) -> Check:
+    """Return a ``check`` that also shows how much of ``source`` has been read. A hash calls it before each slice."""
+    read_before = source.bytes_read
+    slices = count()
 
-    def __init__(self, source: Source, size_bytes: int, total_bytes: int, bar: ShareBar, check: Check) -> None:
-        self._source = source
-        self._size_bytes = size_bytes
-        self._total_bytes = max(1, total_bytes)
-        self._bar = bar
-        self._check = check
-        self._read_before = source.bytes_read
-        self._checks = 0
-        self._shown_bytes = 0
+    def check_and_show() -> None:
+        check()
+        estimated_bytes = next(slices) * SLICE_BYTES  # parts and temporary copies are read through other sources
+        read_bytes = source.bytes_read - read_before
+        show(min(read_bytes or estimated_bytes, size_bytes))
 
-    def check(self) -> None:
-        """The ``Check`` for the hash, which calls it before each slice."""
-        self._check()
-        read_bytes = self._source.bytes_read - self._read_before
-        if not read_bytes:  # parts and temporary copies are read through other sources
-            read_bytes = self._checks * SLICE_BYTES
-        self._checks += 1
-        self._reach(min(read_bytes, self._size_bytes))
-
-    def finish(self) -> None:
-        self._reach(self._size_bytes)
-
-    def _reach(self, done_bytes: int) -> None:
-        if done_bytes > self._shown_bytes:
-            self._bar.advance((done_bytes - self._shown_bytes) / self._total_bytes)
-            self._shown_bytes = done_bytes
+    return check_and_show
