@@ -44,7 +44,8 @@ def cheap_to_hash(
     """
     stored = [name for name in known if _is_stored(sources[name].innermost)]
     small = [name for name in known if name not in stored and known[name].element_bytes <= MAX_COMPUTED_BYTES]
-    return _all_if_cheap(stored, known, sources, plans, max_time_s) + small
+    hashing_s = _total_hashing_s(stored, known, sources)
+    return stored + small if _is_cheap(hashing_s, plans, max_time_s) else small
 
 
 def cheap_in_memory(known: Mapping[str, KnownInput], sources: Mapping[str, Source], plan: Plan) -> list[str]:
@@ -55,16 +56,12 @@ def cheap_in_memory(known: Mapping[str, KnownInput], sources: Mapping[str, Sourc
     return names if _total_hashing_s(names, known, sources) <= limit_s else []
 
 
-def _all_if_cheap(
-    names: list[str], known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan],
-    max_time_s: float | None,
-) -> list[str]:  # fmt: skip
-    hashing_s = _total_hashing_s(names, known, sources)
+def _is_cheap(hashing_s: float, plans: Sequence[Plan], max_time_s: float | None) -> bool:
     if hashing_s <= CHEAP_S:
-        return names
+        return True
     if max_time_s is not None and hashing_s >= TIME_LIMIT_SHARE * max_time_s:
-        return []
-    return names if hashing_s <= CHEAP_SHARE * sum(map(_computing_s, plans)) else []
+        return False
+    return hashing_s <= CHEAP_SHARE * sum(map(_computing_s, plans))
 
 
 def _is_stored(source: Source) -> bool:

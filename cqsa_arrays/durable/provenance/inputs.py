@@ -274,44 +274,42 @@ def describe_inputs(
     several inputs is read once. ``check`` is called often, and may raise an error to stop.
     """
     # Records describe the elements as stored, not in the type in which the call reads them.
-    by_place: dict[object, KnownInput] = {}
-    records = {}
+    by_key: dict[object, KnownInput] = {}
     folder = os.path.dirname(absolute_path(out))
+
+    def describe_once(source: Source, key: object) -> KnownInput:
+        if key not in by_key:
+            by_key[key] = _with_location(describe_input(source, full=full, check=check), source, folder)
+        return by_key[key]
+
+    records = {}
     for name, source in inputs.named.items():
-        if isinstance(source.innermost, PartsInput):
-            key = source.innermost.content_key or name
-            if key not in by_place:
-                by_place[key] = _with_location(describe_input(source, full=full, check=check), source, folder)
-            records[name] = by_place[key]
+        stored = source.innermost
+        if isinstance(stored, PartsInput):
+            records[name] = describe_once(source, stored.content_key or name)
             continue
         path = source.identity.get("path")
         dataset = source.identity.get("dataset")
         if not (isinstance(path, str) and isinstance(dataset, str)):  # no dataset that could be opened again
-            stored = source.innermost
-            key = (stored.content_key if isinstance(stored, SlicedSource) else None) or name
-            if key not in by_place:
-                by_place[key] = describe_input(source, full=full, check=check)
-            records[name] = by_place[key]
+            content_key = stored.content_key if isinstance(stored, SlicedSource) else None
+            records[name] = describe_once(source, content_key or name)
             continue
-        place = (path, dataset, _recorded_layout(source.innermost).name, "transposed" in source.identity)
-        if place not in by_place:
-            by_place[place] = describe_input(source, full=full, check=check)
+        known = describe_once(source, (path, dataset, _recorded_layout(stored).name, "transposed" in source.identity))
         argument = given.get(name)
         relative = _relative_path(path, folder)
         given_path = parse_reference(os.fspath(argument)).path if isinstance(argument, (str, os.PathLike)) else None
         if given_path is not None and absolute_path(given_path) != path:
             given_path = None  # it leads to another file by now
-        records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=given_path, path=path)
+        records[name] = replace(known, dataset=dataset, relative=relative, given=given_path, path=path)
     return {name: replace(record, patches=geometry_of(inputs[name])) for name, record in records.items()}
 
 
 def _with_location(known: KnownInput, source: Source, folder: str) -> KnownInput:
-    """Return the record of an input in parts with its paths, for an output in ``folder``."""
+    """Return the record of an input in parts with its paths, for an output in ``folder``; any other as it is."""
     files = part_files(source)
-    assert files is not None
-    array = files.array
-    if not array.on_disk:  # a virtual dataset in memory
+    if files is None or not files.array.on_disk:  # a virtual dataset may be in memory
         return known
+    array = files.array
     given_path: str | None = fixed_folder(array.pattern) or os.curdir
     if not array.pattern or absolute_path(str(given_path)) != array.path:
         given_path = None
