@@ -172,9 +172,8 @@ class DemoReport:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Signals:
-    """The recording, the same with noise, and two denoised versions: each (n,) float64, in millivolts at 360 Hz."""
+    """The recording, the same with noise, and the denoised signal: each (n,) float64, in millivolts at 360 Hz."""
 
     clean: np.ndarray
     noisy: np.ndarray
-    smoothed: np.ndarray
     denoised: np.ndarray

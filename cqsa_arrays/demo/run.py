@@ -107,9 +107,8 @@ def run_demo(
         del averaged  # Windows does not remove a mapped file
         error = verify(output, rows=256, seed=seed, progress=False)
         assert isinstance(error, ErrorReport)  # the report for attention
-    width = _best_width(clean, noisy)  # the width of a moving average, which is the report's baseline
-    signals = Signals(clean, noisy, recording.moving_average(noisy, width), denoised)
-    signal_report = _signal_report(signals, width)
+    signals = Signals(clean, noisy, denoised)
+    signal_report = _signal_report(signals)
     memory_report = MemoryReport(
         budget_bytes=parse_bytes(memory, "memory"), planned_bytes=plan.memory_bytes, peak_bytes=peak_bytes,
         score_matrix_bytes=len(clean) ** 2 * np.dtype(np.float32).itemsize,
@@ -152,12 +151,13 @@ def _best_width(clean: np.ndarray, noisy: np.ndarray) -> int:
     return max(widths, key=lambda width: recording.snr_db(clean, recording.moving_average(noisy, width)))
 
 
-def _signal_report(signals: Signals, width: int) -> SignalReport:
+def _signal_report(signals: Signals) -> SignalReport:
+    width = _best_width(signals.clean, signals.noisy)  # the width of a moving average, which is the report's baseline
     return SignalReport(
         samples=len(signals.clean),
         sampling_hz=recording.SAMPLING_HZ,
         noisy_db=recording.snr_db(signals.clean, signals.noisy),
-        smoothed_db=recording.snr_db(signals.clean, signals.smoothed),
+        smoothed_db=recording.snr_db(signals.clean, recording.moving_average(signals.noisy, width)),
         smoothed_width=width,
         denoised_db=recording.snr_db(signals.clean, signals.denoised),
         noise_mv=recording.noise_level(signals.noisy),

@@ -3,7 +3,6 @@
 Start reading at ``running.run_durable``; ``docs/design/durability.md`` lists what each point of failure leaves.
 """
 
-from .ending import remove_remains
 from .opening import require_job, stored_request
 from .provenance.finder import Depth, Finder
 from .provenance.finished import read_call

@@ -58,7 +58,7 @@ def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], boo
     folder = JobFolder(out)
     ledger = format1.unmigrated(folder)
     job = ledger.job if ledger else require_job(folder)
-    job.require_scratch(folder)
+    job.require_scratch()
     inputs = ledger.inputs() if ledger else read_known_inputs(job.inputs, out, job.request)
     return job.request, inputs, job.overwrite
 
@@ -154,7 +154,7 @@ def _migrate(setup: Setup, stop: Stop) -> None:
         job = replace(ledger.job, arithmetic=setup.plan.arithmetic if same_kind else "", inputs=inputs)
         _check_same(setup, job)
         if os.path.exists(ledger.output) or not was_finished(setup.out, job):
-            job.require_scratch(setup.folder)
+            job.require_scratch()
             format1.migrate(ledger, setup, job, setup.adopt_plan(job), stop)
             return
     raise JobEnded
@@ -181,7 +181,7 @@ def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
 
 def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> OpenJob:
     """Join an existing job: check that it is that of this call, adopt its plan, and open its output."""
-    job.require_scratch(setup.folder)
+    job.require_scratch()
     # Another process may link the output to its final name at any moment, or was killed after it had done so.
     setup.check_target(overwrite=job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job))
     _check_same(setup, job)

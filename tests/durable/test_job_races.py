@@ -214,4 +214,4 @@ def test_the_directory_of_a_job_may_go_when_it_has_been_read(here) -> None:
     folder = JobFolder("out.h5")
     job = read_job_record(folder)
     shutil.rmtree(folder.job_directory(job.key))
-    job.require_scratch(folder)
+    job.require_scratch()

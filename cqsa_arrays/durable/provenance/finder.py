@@ -64,7 +64,7 @@ class Finder:
         the input was an array in memory and is not named, or if ``depth`` is "full" and only samples were recorded.
         """
         if self.depth == "full" and stored.full is None:
-            raise samples_only_error("full", self.out)
+            raise samples_only_error(self.out)
         key = replace(stored, patches=None), named if isinstance(named, (str, os.PathLike)) else id(named)
         if key in self._found:
             return self._found[key]

@@ -88,7 +88,7 @@ class InputWatch:
         for name, before in stored.items():
             now = self.known[name]
             if now.has_full_check and before.full is None:
-                raise samples_only_error("full", out)
+                raise samples_only_error(out)
             self._require_equal(name, before, now, out)
             if before.full is None or now.full is not None:
                 continue
@@ -329,12 +329,11 @@ def other_input_error(name: str, place: str, out: str, different: list[str], *, 
     )  # fmt: skip
 
 
-def samples_only_error(asked: str, out: str) -> ArgumentError:
+def samples_only_error(out: str) -> ArgumentError:
     """The error that a full comparison was requested, but no full hashes were recorded."""
-    expected = "sampled"
     remedy = "Leave it out. A job records full hashes if it is begun with this option."
     sentence = f"a full check is not possible, because {out} records only sampled hashes of its inputs"
-    return ArgumentError("check_inputs", asked, expected, remedy, sentence=sentence)
+    return ArgumentError("check_inputs", "full", "sampled", remedy, sentence=sentence)
 
 
 def _changed_error(name: str, path: str) -> StorageError:

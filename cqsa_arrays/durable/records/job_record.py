@@ -121,7 +121,7 @@ class JobRecord:
                 return os.path.samefile(original, folder.job_directory(self.key))
         return bool(self.states)
 
-    def require_scratch(self, folder: JobFolder) -> None:
+    def require_scratch(self) -> None:
         """Raise StorageError if the scratch directory with the job's states is gone."""
         if self.states and not os.path.isdir(self.states):
             text = f"{self.states}: the scratch directory with this job's states is gone. Put it back. "
