@@ -53,10 +53,6 @@ def _libraries() -> list[Any]:
     return threadpoolctl.ThreadpoolController().select(user_api="blas").lib_controllers
 
 
-def _set_limit(library: Any, threads: int) -> None:
-    blas_thread_setter(library)(threads)
-
-
 def _has_limit_per_thread(library: Any) -> bool:
     """Whether each calling thread has its own limit, as in MKL and in OpenBLAS with OpenMP."""
     if library.internal_api == "openblas":
@@ -73,14 +69,14 @@ def _lower_limits(*, per_thread: bool) -> dict[Any, int]:
     for library in _libraries():
         if _has_limit_per_thread(library) == per_thread and (library.num_threads or 1) > 1:
             limits[library] = library.num_threads
-            _set_limit(library, 1)
+            blas_thread_setter(library)(1)
     return limits
 
 
 def _restore(limits: dict[Any, int]) -> None:
     for library, threads in limits.items():
         if library.num_threads == 1:  # else the user has set another limit meanwhile
-            _set_limit(library, threads)
+            blas_thread_setter(library)(threads)
 
 
 @contextmanager

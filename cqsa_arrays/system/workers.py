@@ -235,7 +235,7 @@ class Workers:
     def __init__(self, threads: int, name: str) -> None:
         self.threads = threads
         self._name = name
-        self._pool = Pool(threads, name)
+        self.pool = Pool(threads, name)
         self._drop_flag = _DropFlag()
 
     def run(self, items: Iterable[T], work: Callable[[T], None]) -> None:
@@ -250,7 +250,7 @@ class Workers:
         batch = Batch(waiting, then, len(waiting), self._name, self._drop_flag, _thread.drop_flags)
         try:
             for _ in range(min(self.threads, len(waiting))):
-                batch.futures.append(self._pool.submit(batch.work_through, work))
+                batch.futures.append(self.pool.submit(batch.work_through, work))
         except BaseException:  # also an interrupt: no work goes on in the background
             batch.drop()
             raise
@@ -258,16 +258,11 @@ class Workers:
 
     def submit(self, work: Callable[..., None], *arguments: Any, by_caller: bool = False) -> Future[None]:
         """Do what ``Pool.submit`` does, by default never in the caller."""
-        return self._pool.submit(work, *arguments, by_caller=by_caller)
-
-    @property
-    def was_refused(self) -> bool:
-        """Whether the system has refused one of the threads."""
-        return self._pool.was_refused
+        return self.pool.submit(work, *arguments, by_caller=by_caller)
 
     def close(self) -> None:
         """Stop the threads."""
-        self._pool.close()
+        self.pool.close()
 
 
 # Idle workers for reuse, by number of threads and name. To start and end a thread takes half a millisecond, as long as
@@ -288,5 +283,5 @@ def reusable_workers(threads: int, name: str) -> Iterator[Workers]:
     except BaseException:
         workers.close()
         raise
-    if workers.was_refused or _KEPT.setdefault((threads, name), workers) is not workers:
+    if workers.pool.was_refused or _KEPT.setdefault((threads, name), workers) is not workers:
         workers.close()

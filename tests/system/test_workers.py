@@ -348,7 +348,7 @@ def test_an_interruption_of_the_main_thread_lets_items_in_hand_end_and_begins_no
 def test_an_interrupt_while_threads_start_begins_no_further_item(monkeypatch) -> None:
     workers, begun, go_on = Workers(2, "begun"), [], threading.Event()
     set_when_waited_for(go_on, monkeypatch)
-    submit = workers._pool.submit
+    submit = workers.pool.submit
 
     def interrupted(*call) -> None:
         submit(*call)
@@ -358,7 +358,7 @@ def test_an_interrupt_while_threads_start_begins_no_further_item(monkeypatch) ->
         begun.append(item)
         go_on.wait(LONG_S)
 
-    workers._pool.submit = interrupted
+    workers.pool.submit = interrupted
     with closing(workers), pytest.raises(KeyboardInterrupt):
         workers.run(range(200), work)
     assert len(begun) <= 1
@@ -452,7 +452,7 @@ def test_work_that_an_executor_refuses_runs_in_a_new_thread_or_in_the_caller(mon
 
     done, errors = [], []
     with closing(Workers(2, "refused")) as workers:
-        monkeypatch.setattr(workers._pool._executor, "submit", refuse)
+        monkeypatch.setattr(workers.pool._executor, "submit", refuse)
         workers.run(range(20), lambda item: done.append((item, threading.current_thread().name)))
         assert sorted(item for item, _ in done) == list(range(20))
         assert {name for _, name in done} == {"cqsa-refused"}

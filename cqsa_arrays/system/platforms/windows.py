@@ -87,7 +87,12 @@ def open_file(path: str, flags: int, mode: int = 0o666) -> int:
         disposition = win32.OPEN_ALWAYS
     else:
         disposition = win32.OPEN_EXISTING
-    return _descriptor(_open_handle(path, access, disposition, win32.FILE_ATTRIBUTE_NORMAL))
+    handle = _open_handle(path, access, disposition, win32.FILE_ATTRIBUTE_NORMAL)
+    try:
+        return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+    except OSError:
+        win32.CloseHandle(handle)
+        raise
 
 
 def _open_handle(
@@ -111,20 +116,6 @@ def _is_being_removed(path: str) -> bool:
         return False
     time.sleep(_REMOVAL_WAIT_S)
     return not os.path.lexists(path)
-
-
-def _descriptor(handle: int) -> int:
-    with _closed_on_error(handle):
-        return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
-
-
-@contextmanager
-def _closed_on_error(handle: int) -> Iterator[None]:
-    try:
-        yield
-    except OSError:
-        win32.CloseHandle(handle)
-        raise
 
 
 @contextmanager
