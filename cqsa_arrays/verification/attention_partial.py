@@ -195,12 +195,8 @@ def _check_place(
         out, lse = _without_flushing(out, lse, reference, _keys_seen(place))
         reference = _relative_to_own_key(reference)
     # ``out`` has the dtype of the output if the rows are finished, and else that of the arithmetic.
-    q_dtype = _inputs_of(sampler).q.dtype
-    dtype = tolerance_dtype(out.dtype, q_dtype, ANY_DEVICE)
-    return compare_rows(
-        out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance, stored=out.dtype,
-        has_float16_weights=q_dtype == np.float16 and _may_have_used_gpu(sampler),
-    )  # fmt: skip
+    dtype = tolerance_dtype(out.dtype, _inputs_of(sampler).q.dtype, ANY_DEVICE)
+    return compare_rows(out, lse, reference, dtype, tolerance=tolerance, stored=out.dtype)
 
 
 def _reference_at(sampler: LaneSampler, place: Place, rows: np.ndarray, progress: bool) -> ReferenceRows:

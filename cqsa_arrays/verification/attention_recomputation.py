@@ -83,10 +83,7 @@ def compare_recomputed_attention(
 
     def errors_of(call: Computation, out: np.ndarray, lse: np.ndarray | None) -> ErrorReport:
         precision = tolerance_dtype(dtype, call.dtype, call.device)
-        report = compare_rows(
-            out, lse, reference_for(call.device), precision, seed=seed, stored=dtype,
-            has_float16_weights=call.arithmetic == "float16",
-        )  # fmt: skip
+        report = compare_rows(out, lse, reference_for(call.device), precision, seed=seed, stored=dtype)
         return out_of(report, row_count(outputs["out"]))
 
     stored_out = read_tokens(outputs["out"], chosen).astype(np.float64)

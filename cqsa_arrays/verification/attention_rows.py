@@ -9,7 +9,7 @@ import ml_dtypes
 import numpy as np
 
 from ..operations.attention.reference.rows import ExpectedAttention, ReferenceRows
-from ..operations.exact import MIN_WEIGHTS, finite, norms
+from ..operations.exact import finite, norms
 from ..planner.sample import Expected
 from ..storage import as_numpy
 from .arrays import argmax, check_shape, comparable, differences, ratio
@@ -32,7 +32,6 @@ def compare_rows(
     *,
     seed: int | None = None,
     tolerance: float | None = None,
-    has_float16_weights: bool = False,
     stored: Any = None,
 ) -> ErrorReport:
     """Return the errors of chosen rows, ``out`` (B, H, R, Dv) and ``lse`` (B, H, R) or None, against ``reference``.
@@ -42,12 +41,8 @@ def compare_rows(
     ``dtype``. Row indices in the report are token numbers. ``seed`` is only reported. Raises ArgumentError as
     ``compare`` does.
 
-    If an infinite value has a negligible weight, both its infinity and NaN pass. With ``has_float16_weights``, larger
-    weights count as negligible. If its key has the score -inf, NaN and the result without that key pass.
-
-    >>> exact = ReferenceRows(np.array([7]), out=np.ones((1, 1, 1, 4)), lse=np.zeros((1, 1, 1)))
-    >>> compare_rows(np.zeros((1, 1, 1, 4)), None, exact, "float32").worst_row
-    RowError(index=(0, 0, 7), error=1.0, inherent=0.0)
+    If an infinite value has a negligible weight, both its infinity and NaN pass. If its key has the score -inf, NaN and
+    the result without that key pass.
     """
     name = dtype if isinstance(dtype, str) else np.dtype(dtype).name
     limits = tolerance_of(name) if tolerance is None else Tolerance(tolerance, tolerance_of(name).lse)
@@ -56,12 +51,10 @@ def compare_rows(
     # Each element tells for itself which rule has applied, because a job may have moved between the CPU and a GPU.
     reference = reference.hiding_weightless(~np.isnan(got))
     allowed = allowance(reference, name, limits, with_scores=tolerance is None)
-    expected, excused = _expected_and_excused(got, reference, has_float16_weights)
+    expected, excused = _expected_and_excused(got, reference)
     stored = np.dtype(name if stored is None else stored)
     expected, is_open = _nearest_right_rows(got, expected, reference, stored, limits.row, allowed.size)
-    sum_errors = TOLERANCES["float32"].row * allowed.size
-    if reference.rounding is not None:
-        sum_errors = sum_errors + reference.rounding.out
+    sum_errors = TOLERANCES["float32"].row * allowed.size + reference.rounding.out
     unstored = before_overflow(got, expected, sum_errors[..., None], stored)
     # A mismatch is a NaN or an infinity on either side that the other side does not have.
     difference, mismatch = differences(unstored, np.where(excused, got, expected))
@@ -73,15 +66,15 @@ def compare_rows(
         lse_errors = _lse_errors(lse, reference, allowed)
         determined &= allowed.lse_determined
 
-    if reference.range_errors is not None:  # rows that overflow explains are not determined either
-        is_right = (norms(difference) / allowed.size <= limits.row + allowed.row) & allowed.out_determined
-        is_right &= lse_errors <= limits.lse + allowed.lse
-        has_overflowed = reference.range_errors.may_be_nan & np.isnan(got).all(axis=-1)
-        has_overflowed |= reference.range_errors.is_unbounded & ~is_right & ~(np.isnan(got) & mismatch).any(axis=-1)
-        difference[has_overflowed] = 0.0
-        mismatch[has_overflowed] = False
-        lse_errors[has_overflowed] = 0.0
-        determined &= ~has_overflowed
+    # Rows that overflow explains are not determined either.
+    is_right = (norms(difference) / allowed.size <= limits.row + allowed.row) & allowed.out_determined
+    is_right &= lse_errors <= limits.lse + allowed.lse
+    has_overflowed = reference.range_errors.may_be_nan & np.isnan(got).all(axis=-1)
+    has_overflowed |= reference.range_errors.is_unbounded & ~is_right & ~(np.isnan(got) & mismatch).any(axis=-1)
+    difference[has_overflowed] = 0.0
+    mismatch[has_overflowed] = False
+    lse_errors[has_overflowed] = 0.0
+    determined &= ~has_overflowed
 
     row_errors = norms(difference)
     row_norms = np.where(allowed.out_determined, norms(finite(reference.out)), 0.0)
@@ -110,18 +103,12 @@ def compare_rows(
     )
 
 
-def _expected_and_excused(
-    got: np.ndarray, reference: ReferenceRows, has_float16_weights: bool
-) -> tuple[np.ndarray, np.ndarray]:
+def _expected_and_excused(got: np.ndarray, reference: ReferenceRows) -> tuple[np.ndarray, np.ndarray]:
     """Return the expected output, and the elements of ``got`` that an infinite value of negligible weight explains."""
     infinities = reference.infinities
     if infinities is None:
         return reference.out, np.zeros(got.shape, bool)
-    weight_dtype = "float16" if has_float16_weights else reference.arithmetic
-    min_weight = MIN_WEIGHTS[weight_dtype or "float64"]
-    if reference.limits is not None:
-        min_weight = max(min_weight, reference.limits.min_weight)
-    may_be_nan = infinities.may_be_nan(min_weight)
+    may_be_nan = infinities.may_be_nan(reference.min_weight)
     excused = may_be_nan & (np.isnan(got) | (got == infinities.sums))
     return np.where(may_be_nan, infinities.sums, reference.out), excused
 
@@ -136,8 +123,6 @@ def _nearest_right_rows(
     ``sizes``, and also of their values, or of 1 if these are larger.
     """
     errors = reference.range_errors
-    if errors is None:
-        return expected, np.zeros(sizes.shape, bool)
     rounding = float(ml_dtypes.finfo(stored).smallest_subnormal) / 2
     moves = np.clip(finite(got - expected), -errors.below - rounding, errors.above + rounding)
     is_open = norms(moves) > tolerance * np.maximum(sizes, np.minimum(errors.largest_value, 1.0))

@@ -27,10 +27,7 @@ class StatisticsVerifier(Verifier):
         if "lse" in outputs.named:
             lse = computation.output_rows(outputs, arrays, "lse", reference.rows)[..., 0]
         dtype = tolerance_dtype(outputs["out"].dtype, computation.dtype, computation.device)
-        report = compare_rows(
-            out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype,
-            has_float16_weights=computation.arithmetic == "float16",
-        )  # fmt: skip
+        report = compare_rows(out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype)
         return out_of(report, row_count(outputs["out"]))
 
 

@@ -32,10 +32,8 @@ def expected_with_gaps(expected: Expected, is_missing: np.ndarray, dtype: np.dty
 
 def reference_with_gaps(reference: ReferenceRows, is_missing: np.ndarray) -> ReferenceRows:
     """Return the ``reference`` of attention with NaN, and no errors of rounding, in the marked rows."""
-    rounding = reference.rounding
-    if rounding is not None:
-        bounds = rounding.out, rounding.lse, rounding.spread, rounding.running
-        rounding = Rounding(*(_replaced(bound, is_missing, 0.0) for bound in bounds))
+    bounds = reference.rounding.out, reference.rounding.lse, reference.rounding.spread, reference.rounding.running
+    rounding = Rounding(*(_replaced(bound, is_missing, 0.0) for bound in bounds))
     out = _replaced(reference.out, is_missing, np.nan)
     lse = _replaced(reference.lse, is_missing, np.nan)
     out_if_hidden = None if reference.out_if_hidden is None else _replaced(reference.out_if_hidden, is_missing, np.nan)

@@ -216,10 +216,6 @@ def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance, *, wit
     dim = reference.out.shape[-1]
     short_row_extra = tolerance.row_of(dim) - tolerance.row
     rounding = reference.rounding
-    if rounding is None:  # a reference without bounds: only the tolerance applies, and all rows are determined
-        zeros = np.zeros(row_norms.shape)
-        all_rows = np.ones(row_norms.shape, bool)
-        return Allowance(row_scale(row_norms), zeros + short_row_extra, zeros, 0.0, all_rows, all_rows)
 
     # Rows of 16 bits are summed in float32, so the rounding of their sums takes only this share of their tolerance.
     sum_error = np.maximum(TOLERANCES["float32"].frobenius, reference.truncation)

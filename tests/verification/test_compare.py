@@ -14,7 +14,8 @@ from support.effort import examples
 
 import cqsa_arrays as cqsa
 import cqsa_arrays.verification.arrays as compare_module
-from cqsa_arrays.operations.attention.reference.rows import ReferenceRows
+from cqsa_arrays.operations.attention.reference.range_errors import RangeErrors
+from cqsa_arrays.operations.attention.reference.rows import ReferenceRows, Rounding
 from cqsa_arrays.system.errors import ArgumentError
 from cqsa_arrays.verification.attention_rows import compare_rows
 from cqsa_arrays.verification.comparison import compare
@@ -261,7 +262,10 @@ def test_compare_refuses_invalid_arguments(out, reference, argument):
 def rows_of_reference(seed=0):
     rng = np.random.default_rng(seed)
     rows = np.array([0, 40, 99])
-    return ReferenceRows(rows, rng.normal(size=(2, 3, 3, 8)), rng.normal(scale=50, size=(2, 3, 3)))
+    out, lse = rng.normal(size=(2, 3, 3, 8)), rng.normal(scale=50, size=(2, 3, 3))
+    zeros = np.zeros(lse.shape)
+    exact_scores = Rounding(out=zeros, lse=zeros, spread=np.linalg.norm(out, axis=3), running=zeros)
+    return ReferenceRows(rows, out, lse, exact_scores, RangeErrors.none(out.shape), "float32", 0.0, zeros)
 
 
 def test_rows_within_tolerance_pass_with_the_log_sum_exp():

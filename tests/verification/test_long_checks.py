@@ -50,7 +50,7 @@ def results(
         bias=None if bias is None else Blocks(np.where(np.arange(KEYS) % 2, 0.5, bias)[None, None, None]),
         loops=loops,
     )  # fmt: skip
-    return rows.out, rows.lse, *(astuple(rows.rounding) if arithmetic else ())
+    return rows.out, rows.lse, *astuple(rows.rounding)
 
 
 def poisoned(number):
@@ -59,7 +59,6 @@ def poisoned(number):
 
 CASES = {
     "plain": {},
-    "no rounding": {"arithmetic": None},
     "one coordinate": {"dims": (1, 1), "arithmetic": "float64"},
     "long vectors": {"dims": (43, 41)},
     "causal": {"mask": Causal(2197)},
@@ -193,7 +192,7 @@ def scored_blocks(mask, monkeypatch):
     monkeypatch.setattr(reference, "LONG_PAIRS", 0)
     x = Blocks(np.broadcast_to(np.zeros(128), (1, 1, 1 << 17, 128)))
     rows = np.arange(1, 65) * 2048 - 1
-    reference.reference_rows(x, x, x, rows, attention=Attention(mask, PRODUCT))
+    reference.reference_rows(x, x, x, rows, attention=Attention(mask, PRODUCT), arithmetic="float32")
     return np.array(shapes).T
 
 

@@ -159,16 +159,18 @@ def test_only_the_elements_of_the_negligible_weight_are_excused():
 
 @pytest.mark.parametrize("loops", [True, False])
 @pytest.mark.parametrize(
-    ("arithmetic", "has_float16_weights", "gap"),
-    [("float32", False, 69), ("float64", False, 665), ("float32", True, 17)],
+    ("arithmetic", "gpu_weights", "gap"),
+    [("float32", None, 69), ("float64", None, 665), ("float32", "float16", 17)],
 )
-def test_a_weight_is_negligible_only_below_the_limit_of_its_type(arithmetic, has_float16_weights, gap, loops):
+def test_a_weight_is_negligible_only_below_the_limit_of_its_type(arithmetic, gpu_weights, gap, loops):
     arrays = np.array([[1.0], [(gap - 1) / gap]]), np.array([[0.0], [-gap]]), np.array([[1.0], [np.inf]])
     sources = [describe_argument(array, name).tokens() for name, array in zip("qkv", arrays, strict=True)]
     attention = Attention(Full(), DotProduct(1.0))
-    exact = reference_rows(*sources, np.arange(2), attention=attention, arithmetic=arithmetic, loops=loops)
+    exact = reference_rows(
+        *sources, np.arange(2), attention=attention, arithmetic=arithmetic, gpu_weights=gpu_weights, loops=loops
+    )
     out = np.full(exact.out.shape, np.nan)
-    report = compare_rows(out, None, exact, arithmetic, has_float16_weights=has_float16_weights)
+    report = compare_rows(out, None, exact, arithmetic)
     assert (report.excused, report.mismatches, report.worst_row.index) == (1, 1, (0, 0, 1))
 
 

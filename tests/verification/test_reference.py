@@ -90,6 +90,7 @@ def reference(q, k, v, rows=None, *, mask=None, scale=0.7, **options):
         InMemory(v),
         rows,
         attention=Attention(Full() if mask is None else mask, DotProduct(scale)),
+        arithmetic="float64",
         **options,
     )
 
@@ -186,7 +187,9 @@ def test_visible_weight_zero_times_inf_is_nan():
 def test_reads_are_bounded_and_leave_out_what_no_row_sees():
     q, k, v = (InMemory(array) for array in random_qkv(6, batch=1, heads=1, key_heads=1, queries=90, keys=90))
     rows = np.array([3, 4, 5, 80])
-    reference_rows(q, k, v, rows, attention=Attention(Window(4), DotProduct(1.0)), block_tokens=10)
+    reference_rows(
+        q, k, v, rows, attention=Attention(Window(4), DotProduct(1.0)), arithmetic="float64", block_tokens=10
+    )
     assert q.tokens_read == [Range(3, 6), Range(80, 81)]
     assert v.tokens_read == [Range(0, 6), Range(76, 81)]
     assert k.tokens_read == 2 * v.tokens_read

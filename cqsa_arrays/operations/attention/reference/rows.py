@@ -2,7 +2,7 @@
 
 There are two sweeps over the keys, in blocks: the first finds each row's largest score, the second sums
 ``exp(score - largest)``. The Numba loops compute them, or NumPy if the loops are under test. No state is re-based or
-merged. On request, the second sweep also finds how far rounded scores move the result (docs/design/exactness.md).
+merged. The second sweep also finds how far rounded scores move the result (docs/design/exactness.md).
 Memory is a few blocks for each thread plus the chosen rows, however long the sequence.
 """
 
@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import product
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
@@ -33,8 +33,8 @@ from ....system.errors import ArgumentError
 from ....system.lazy_loading import LazyModule
 from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
-from ...exact import VisibleKeys, as_run, read_keys, read_rows
-from ...float_limits import FloatLimits, float_limits, truncation_error
+from ...exact import MIN_WEIGHTS, VisibleKeys, as_run, read_keys, read_rows
+from ...float_limits import float_limits, truncation_error
 from .block_sums import BlockSums
 from .infinities import Infinities
 from .range_errors import RangeErrors
@@ -113,21 +113,21 @@ class ReferenceRows:
     """Exact results of R chosen query rows, the same for every batch and head.
 
     ``rows`` (R,) int64 are token numbers, ``out`` (batch, heads, R, Dv) and ``lse`` (batch, heads, R) are float64.
-    ``rounding``, for ``arithmetic``, is None unless it was requested. ``infinities`` is None unless an element is
-    decided by infinite values. ``range_errors`` come with ``rounding``, for a kernel with these ``limits``.
-    ``truncation`` is what tensor cores may lose in each row, relative to ``rounding.running``. ``out_if_hidden`` comes
-    with ``infinities``: it is the output of a kernel that hides keys whose score is -inf.
+    ``rounding`` and ``range_errors`` bound the errors of a kernel that computes in ``arithmetic``, and may treat
+    weights below ``min_weight`` as 0. ``truncation`` is what tensor cores may lose in each row, relative to
+    ``rounding.running``. ``infinities`` is None unless an element is decided by infinite values. ``out_if_hidden``
+    comes with it: it is the output of a kernel that hides keys whose score is -inf.
     """
 
     rows: np.ndarray
     out: np.ndarray
     lse: np.ndarray
-    rounding: Rounding | None = None
-    arithmetic: str | None = None
+    rounding: Rounding
+    range_errors: RangeErrors
+    arithmetic: str
+    min_weight: float
+    truncation: np.ndarray
     infinities: Infinities | None = None
-    range_errors: RangeErrors | None = None
-    limits: FloatLimits | None = None
-    truncation: np.ndarray | float = 0.0
     out_if_hidden: np.ndarray | None = None
 
     def hiding_weightless(self, elements: np.ndarray) -> ReferenceRows:
@@ -171,11 +171,11 @@ def reference_rows(
     rows: np.ndarray,
     *,
     attention: Attention,
+    arithmetic: str,
     bias: TokenBlocks | None = None,
     masks: Sequence[TokenBlocks] = (),
     only: tuple[Group, Sequence[Range]] | None = None,
     choice: HeadChoice | None = None,
-    arithmetic: str | None = None,
     gpu_weights: str | None = None,
     block_tokens: int | None = None,
     progress: Callable[[float], None] = lambda share: None,
@@ -192,7 +192,7 @@ def reference_rows(
     inf is NaN, and keys that the mask or a ``bias`` of -inf hides have no effect, whatever they hold. One exception: a
     row without a visible key, or with only -inf scores, is 0 with log-sum-exp -inf.
 
-    ``arithmetic``, "float32" or "float64", requests ``rounding`` for that precision: a score may be off by
+    ``arithmetic``, "float32" or "float64", is the precision of the kernel under test: a score may be off by
     ``SCORE_ERROR`` times the numbers that are rounded on the way to it. If a GPU may have computed the result,
     ``gpu_weights`` is the type of its weights. ``progress`` gets the share that is done.
 
@@ -206,7 +206,8 @@ def reference_rows(
     >>> class Ones:
     ...     shape = (1, 1, 4, 2)
     ...     def read(self, batch, heads, tokens, out): out[:] = 1.0
-    >>> exact = reference_rows(Ones(), Ones(), Ones(), np.array([3]), attention=Attention(Causal(), DotProduct(0.5)))
+    >>> causal = Attention(Causal(), DotProduct(0.5))
+    >>> exact = reference_rows(Ones(), Ones(), Ones(), np.array([3]), attention=causal, arithmetic="float32")
     >>> exact.out.tolist(), exact.lse.round(3).tolist()  # four equal scores of 1: 1 + log(4)
     ([[[[1.0, 1.0]]]], [[[2.386]]])
     """
@@ -242,12 +243,10 @@ def reference_rows(
     errors = np.empty((4, *lse.shape))  # the fields of ``Rounding``
     truncation = np.empty(lse.shape)
     infinities: Infinities | None = None
-    limits = None
-    range_errors = None
-    if arithmetic is not None:
-        weight_dtype = arithmetic if arithmetic == "float64" else gpu_weights or arithmetic
-        limits = float_limits(weight_dtype, on_gpu=gpu_weights is not None)
-        range_errors = RangeErrors.none(out.shape)
+    range_errors = RangeErrors.none(out.shape)
+    weight_dtype = arithmetic if arithmetic == "float64" else gpu_weights or arithmetic
+    limits = float_limits(weight_dtype, on_gpu=gpu_weights is not None)
+    min_weight = max(limits.min_weight, MIN_WEIGHTS["float16" if gpu_weights == "float16" else arithmetic])
     is_contiguous = all(isinstance(getattr(x, "innermost", None), ContiguousInput) for x in (k, v))
     lock = nullcontext() if is_contiguous else threading.Lock()  # threads take turns to read other sources
     tasks_done = 0.0
@@ -282,7 +281,7 @@ def reference_rows(
         queries = np.broadcast_to(read_rows(q, b, heads, seen.rows), (len(heads), len(part), q.shape[3]))
         tokens = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
         pairs = len(tasks) * len(heads) * seen.pairs  # of the whole check, if the other tasks are like this one
-        steps = steps_for(arithmetic is not None and pairs >= _COMPILED_BOUNDS_PAIRS)
+        steps = steps_for(pairs >= _COMPILED_BOUNDS_PAIRS)
         threads = 1
         uses_loops = type(steps) is not BlockSums
         if uses_loops and pairs >= LONG_PAIRS:
@@ -302,16 +301,14 @@ def reference_rows(
             if infinities is None:
                 infinities = Infinities.none(out.shape)
             infinities.merge(results.infinities, target)
-        if range_errors is not None:
-            range_errors.merge(results.range_errors, target)
+        range_errors.merge(results.range_errors, target)
         advance(number - tasks_done)  # count the task as complete, also if it saw no key
-    rounding = None if arithmetic is None else Rounding(*errors)
     out_if_hidden = None
     if infinities is not None:
         out_if_hidden = out
         out = np.where(infinities.weightless == 0, out, np.nan)
     return ReferenceRows(
-        rows, out, lse, rounding, arithmetic, infinities, range_errors, limits, truncation, out_if_hidden
+        rows, out, lse, Rounding(*errors), range_errors, arithmetic, min_weight, truncation, infinities, out_if_hidden
     )
 
 
@@ -324,7 +321,7 @@ def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
         masks=inputs.masks, arithmetic="float64" if is_wide else "float32", progress=sample.progress, loops=loops,
         gpu_weights=sample.arithmetic if sample.on_gpu else None, choice=sample.choice,
     )  # fmt: skip
-    return ExpectedAttention(exact.rows, exact.out, cast("Rounding", exact.rounding).out, exact)
+    return ExpectedAttention(exact.rows, exact.out, exact.rounding.out, exact)
 
 
 def _task_rows(pair_arrays: Sequence[TokenBlocks], dim: int, heads_per_key: int) -> int:

@@ -36,20 +36,20 @@ class _Sums(NamedTuple):
     rows: np.ndarray
     weight_sums: np.ndarray
     value_sums: np.ndarray
-    rounding: ScoreRounding | None
+    rounding: ScoreRounding
     infinities: Infinities | None
-    range_errors: RangeErrors | None
+    range_errors: RangeErrors
 
 
 class HeadResults(NamedTuple):
-    """The output (g, R, Dv), the log-sum-exp (g, R), the fields of any ``Rounding`` (4, g, R), and any infinities.
+    """The output (g, R, Dv), the log-sum-exp (g, R), the fields of ``Rounding`` (4, g, R), and any infinities.
 
     The output and its bounds leave out weightless keys; see ``infinities.py``.
     """
 
     out: np.ndarray
     lse: np.ndarray
-    rounding: np.ndarray | float
+    rounding: np.ndarray
     infinities: Infinities
     range_errors: RangeErrors
 
@@ -79,28 +79,27 @@ class HeadReference:
     attention: Attention
     masks: Sequence[PairArray]
     bias: PairArray | None
-    arithmetic: str | None
-    limits: FloatLimits | None
+    arithmetic: str
+    limits: FloatLimits
     steps: BlockSums
     block_tokens: int
     threads: int
     advance: Callable[[float], None]
 
     def results(self) -> HeadResults:
-        """Return the results, with their rounding if there is an ``arithmetic``."""
+        """Return the results, with the errors that a kernel may have."""
         largest, repeats = self._first_sweep()
         shift = np.where(largest == -np.inf, 0.0, largest)  # -inf minus -inf would be NaN
         weight_sum = np.zeros(shift.shape)
         value_sum = np.zeros((*shift.shape, self.value_dim))
-        rounding = self._rounding(shift, repeats)
+        rounding = ScoreRounding(shift, self.value_dim, self.arithmetic, repeats=repeats)
         infinities = Infinities.none(value_sum.shape)
         range_errors = RangeErrors.none(value_sum.shape)
-        score_error = SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0
 
         @np.errstate(all="ignore")
         @single_threaded_blas_here()
         def compute(block: KeyBlock) -> list[_Sums]:
-            return self._block_sums(block, shift, repeats, score_error)
+            return self._block_sums(block, shift, repeats)
 
         def take(_block: KeyBlock, block_sums: list[_Sums]) -> None:
             for sums in block_sums:
@@ -109,17 +108,15 @@ class HeadReference:
                 running = value_sum[:, rows] + sums.value_sums.cumsum(axis=0)
                 value_sum[:, rows] = running[-1]
                 weight_sum[:, rows] += sums.weight_sums
-                if rounding is not None and sums.rounding is not None:
-                    rounding.merge(sums.rounding, rows, running)
+                rounding.merge(sums.rounding, rows, running)
+                range_errors.merge(sums.range_errors, np.s_[:, rows])
                 if sums.infinities is not None:
                     infinities.merge(sums.infinities, np.s_[:, rows])
-                if sums.range_errors is not None:
-                    range_errors.merge(sums.range_errors, np.s_[:, rows])
 
         in_order(self._blocks(first_sweep=False), compute, take, self.threads)
         out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
         lse = largest + np.log(weight_sum)
-        errors = 0.0 if rounding is None else rounding.result(out, lse, weight_sum)
+        errors = rounding.result(out, lse, weight_sum)
         for sums in (infinities.sums, infinities.weightless):
             sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
         range_errors.normalize(weight_sum)
@@ -129,7 +126,7 @@ class HeadReference:
         # The weights of the infinite values are normalized, too.
         return HeadResults(out, lse, errors, infinities.scaled(-np.log(weight_sum)), range_errors)
 
-    def _block_sums(self, block: KeyBlock, shift: np.ndarray, repeats: bool, score_error: float) -> list[_Sums]:
+    def _block_sums(self, block: KeyBlock, shift: np.ndarray, repeats: bool) -> list[_Sums]:
         """Return what one block adds in the second sweep, where the weights are ``exp(score - shift)``."""
         keys = self.read("k", block.tokens)
         values = self.read("v", block.tokens)
@@ -140,29 +137,27 @@ class HeadReference:
         are_finite = np.isfinite(largest_value)
         finite_values = values if are_finite else finite(values)
         largest_finite = largest_value if are_finite else float(np.abs(finite_values).max())
+        score_error = SCORE_ERROR[self.arithmetic]
         sums = []
         for rows, pairs in self._scores(block, keys, score_error):
             # Hidden pairs have the score -inf too, so this hides them and the weightless ones.
             summed = pairs if are_finite else pairs._replace(visible=pairs.scores != -np.inf)
             weights, weight_sums, value_sums = self.steps.sums(summed, shift[:, rows], values)
-            rounding = self._rounding(shift[:, rows], repeats)
-            if rounding is not None:
-                self.steps.add_rounding(rounding, pairs, weights, buckets, values, largest_value)
+            rounding = ScoreRounding(shift[:, rows], self.value_dim, self.arithmetic, repeats=repeats)
+            self.steps.add_rounding(rounding, pairs, weights, buckets, values, largest_value)
             infinities = None
             if not are_finite:
                 infinities = Infinities.of_block(pairs, shift[:, rows], values, score_error)
-            range_errors = None
-            if self.limits is not None:
-                range_errors = RangeErrors.of_block(
-                    pairs, shift[:, rows], weights, finite_values, largest_finite, self.limits, score_error
-                )
+            range_errors = RangeErrors.of_block(
+                pairs, shift[:, rows], weights, finite_values, largest_finite, self.limits, score_error
+            )
             sums.append(_Sums(rows, weight_sums, value_sums, rounding, infinities, range_errors))
         return sums
 
     def _first_sweep(self) -> tuple[np.ndarray, bool]:
         """Return each row's largest score, and whether any key equals a nearby key or one of the first keys.
 
-        Equal keys have equal rounding errors, which do not average out. They are sought only with an ``arithmetic``.
+        Equal keys have equal rounding errors, which do not average out.
         """
         largest = np.full(self.queries.shape[:2], -np.inf)
         repeats = False
@@ -172,7 +167,7 @@ class HeadReference:
         def compute(block: KeyBlock) -> np.ndarray:
             nonlocal repeats, first_hashes
             keys = self.read("k", block.tokens)
-            if self.arithmetic is not None and not repeats:
+            if not repeats:
                 hashes = self.steps.hashes(keys)
                 if first_hashes is None:
                     first_hashes, hashes = hashes[:REPEAT_TOKENS], hashes[REPEAT_TOKENS:]
@@ -236,13 +231,10 @@ class HeadReference:
                 if not shown.all():
                     visible = shown if visible is None else visible & shown
             overflows = None
-            if unit and self.limits is not None:
+            if unit:
                 heads = np.arange(self.heads.start, self.heads.stop)[:, None, None]
                 indices = {"query": self.seen.rows[rows, None], "key": tokens, "head": score.first_head + heads}
                 overflows = score_overflows(score, queries, keys, base, scores, indices, self.limits)
             if visible is not None:
                 scores = np.where(visible, scores, -np.inf)
             yield rows, Scores(scores, sizes, visible, overflows)
-
-    def _rounding(self, shift: np.ndarray, repeats: bool) -> ScoreRounding | None:
-        return ScoreRounding(shift, self.value_dim, self.arithmetic, repeats=repeats) if self.arithmetic else None
