@@ -19,6 +19,7 @@ from ..operations.attention.reference.rows import LONG_PAIRS, ReferenceRows, ref
 from ..operations.exact import finite
 from ..planner import Problem
 from ..planner.kernel import NUMBA
+from ..planner.sample import HeadChoice
 from ..planner.symmetry import SYMMETRIC
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
@@ -203,6 +204,8 @@ def _reference_at(sampler: LaneSampler, place: Place, rows: np.ndarray, progress
     """Compute ``rows`` in float64, over the keys that ``place`` has seen."""
     problem = sampler.job.plan.problem
     inputs = _inputs_of(sampler)
+    batch, heads = place.group.batch, place.group.query_heads
+    choice = HeadChoice(range(batch.start, batch.stop), range(heads.start, heads.stop), inputs.q.shape[1])
     job_used_numba = NUMBA in sampler.saved.fact.arithmetic.split()
     takes_long = len(rows) * _keys_seen(place) >= LONG_PAIRS
     with closing(ShareBar("verify", progress and takes_long)) as bar:
@@ -214,7 +217,8 @@ def _reference_at(sampler: LaneSampler, place: Place, rows: np.ndarray, progress
             attention=_attention_of(problem, place),
             bias=inputs.bias,
             masks=inputs.masks,
-            only=(place.group, place.keys),
+            choice=choice,
+            keys=place.keys,
             arithmetic=problem.compute_dtype,
             progress=bar.reach,
             gpu_weights=inputs.q.dtype.name if _may_have_used_gpu(sampler) else None,

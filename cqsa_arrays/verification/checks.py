@@ -14,10 +14,11 @@ import numpy as np
 
 from ..calls.arguments import compute_dtype
 from ..calls.prepare import Job
+from ..durable.saved import SavedRows
 from ..engine import Inputs
 from ..engine.missing_rows import filled_queries
 from ..engine.progress import ShareBar
-from ..operations.attention.reference.rows import TokenBlocks, sample_rows
+from ..operations.attention.reference.rows import sample_rows
 from ..planner import Group
 from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, Fusing, Reshaping, Verified
@@ -25,7 +26,7 @@ from ..planner.reduction import Reduction
 from ..planner.sample import Expected, HeadChoice, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
-from ..storage import DiskArray
+from ..storage import DiskArray, TokenSource
 from ..storage.grids.patches import Patches
 from ..storage.sources.converted import RepeatedHeads
 from ..storage.sources.pair_arrays import runs_of
@@ -119,14 +120,14 @@ class Computation:
         by_head = [rows_of(source, rows, one_head(source, number)) for number in self.head_numbers(source)]
         return np.reshape(by_head, (*self.choice.shape(self._heads_per_entry(source)), len(rows), source.shape[3]))
 
-    def head_numbers(self, output: TokenBlocks) -> Sequence[int]:
+    def head_numbers(self, output: TokenSource) -> Sequence[int]:
         """Return the checked heads of an ``output``, numbered through all batch entries."""
         if self.choice is None:
             return range(output.shape[0] * output.shape[1])
         head_count = self._heads_per_entry(output)
         return [batch * head_count + head for batch, head in product(self.choice.batch, self.choice.heads(head_count))]
 
-    def _heads_per_entry(self, output: TokenBlocks) -> int:
+    def _heads_per_entry(self, output: TokenSource) -> int:
         # A file of three axes is opened as (heads, tokens, dim), even if it has a batch instead.
         return output.shape[0] * output.shape[1] // self.inputs.q.shape[0]
 
@@ -198,7 +199,7 @@ def check_outputs(
     return OutputsReport(str(computation.reduction), tuple(errors))
 
 
-def row_count(source: TokenBlocks) -> int:
+def row_count(source: TokenSource) -> int:
     """Return the number of rows in all batch entries and heads."""
     return math.prod(source.shape[:3])
 
@@ -218,7 +219,7 @@ def coarsest(*dtypes: str) -> str:
     return min(dtypes, key=_BY_PRECISION.index)
 
 
-def one_head(source: TokenBlocks, number: int) -> Group:
+def one_head(source: TokenSource, number: int) -> Group:
     """Return the head of ``source`` that has this ``number`` among those of all batch entries."""
     batch, head = divmod(number, source.shape[1])
     heads = Range(head, head + 1)
@@ -239,7 +240,7 @@ def read_output_rows(
     return rows_of(outputs[name], rows, group)
 
 
-def rows_of(source: TokenBlocks, rows: np.ndarray, group: Group | None = None) -> np.ndarray:
+def rows_of(source: TokenSource | SavedRows, rows: np.ndarray, group: Group | None = None) -> np.ndarray:
     """Return ``rows`` of the heads of ``group``, or else of all heads, as (B, H, R, dim) in float64."""
     if group:
         batch, heads = group.batch, group.query_heads

@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...planner import Group
-from ...planner.sample import Sample
+from ...planner.sample import HeadChoice, Sample
 from ...scoring.ranges import Range
 from ..attention.reference.rows import reference_rows
 from ..exact import MIN_WEIGHTS, finite, limits_of, max_tokens, read_tokens
@@ -35,11 +34,9 @@ def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, del
     if not nonfinite.size:
         return exact
     inputs = sample.inputs
-    key_head = _key_head(sample, head)
-    group = Group(Range(batch, batch + 1), Range(head, head + 1), Range(key_head, key_head + 1))
     forward = reference_rows(
         inputs.q, inputs.k, inputs.v, queries[nonfinite], attention=sample.attention, bias=inputs.bias,
-        masks=inputs.masks, only=(group, [Range(0, inputs.k.shape[2])]), loops=False,
+        masks=inputs.masks, choice=HeadChoice([batch], [head], inputs.q.shape[1]), loops=False,
         arithmetic="float64" if sample.arithmetic == "float64" else "float32",
     )  # fmt: skip
     forward = forward.hiding_weightless(~is_stored_nan[nonfinite])
@@ -65,14 +62,11 @@ class ValueRange(NamedTuple):
 def value_range(sample: Sample, batch: int, head: int) -> ValueRange:
     """Return the range of all values of a query head."""
     source = sample.inputs.v
+    key_head = head * source.shape[1] // sample.inputs.q.shape[1]
     largest = 0.0
     has_infinity = False
     for keys in Range(0, source.shape[2]).split(max_tokens(sample)):
-        values = read_tokens(source, batch, _key_head(sample, head), np.arange(keys.start, keys.stop))
+        values = read_tokens(source, batch, key_head, np.arange(keys.start, keys.stop))
         largest = max(largest, float(np.abs(finite(values)).max()))
         has_infinity = has_infinity or bool(np.isinf(values).any())
     return ValueRange(largest, has_infinity)
-
-
-def _key_head(sample: Sample, head: int) -> int:
-    return head * sample.inputs.v.shape[1] // sample.inputs.q.shape[1]

@@ -15,17 +15,17 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import product
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ....planner import Group
 from ....planner.sample import Expected, HeadChoice, Sample
 from ....scoring.attention import Attention
 from ....scoring.masking.base import Mask, joined
 from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....scoring.scores.score import Score
+from ....storage import TokenSource
 from ....storage.reading.contiguous import ContiguousInput
 from ....storage.sources.pair_arrays import MAX_KEPT_ELEMENTS, PairArray
 from ....system.blas import without_blas_threads
@@ -77,20 +77,6 @@ _COMPILED_BOUNDS_PAIRS = 1 << 23
 
 # With NUMBA_DISABLE_JIT the loops take minutes for more products than these, so NumPy computes them.
 _MAX_INTERPRETED_PRODUCTS = 1 << 22
-
-
-class TokenBlocks(Protocol):
-    """The interface through which the reference reads queries, keys and values.
-
-    Each ``TokenSource`` of ``storage`` implements it.
-    """
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """(batch, heads, tokens, dim)."""
-
-    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        """Fill ``out``, float64, C-contiguous, (len(batch), len(heads), len(tokens), dim)."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -165,17 +151,17 @@ def sample_rows(tokens: int, count: int, seed: int) -> np.ndarray:
 @np.errstate(all="ignore")  # NaN and infinities are part of the contract
 @without_blas_threads()
 def reference_rows(
-    q: TokenBlocks,
-    k: TokenBlocks,
-    v: TokenBlocks,
+    q: TokenSource,
+    k: TokenSource,
+    v: TokenSource,
     rows: np.ndarray,
     *,
     attention: Attention,
     arithmetic: str,
-    bias: TokenBlocks | None = None,
-    masks: Sequence[TokenBlocks] = (),
-    only: tuple[Group, Sequence[Range]] | None = None,
+    bias: TokenSource | None = None,
+    masks: Sequence[TokenSource] = (),
     choice: HeadChoice | None = None,
+    keys: Sequence[Range] | None = None,
     gpu_weights: str | None = None,
     block_tokens: int | None = None,
     progress: Callable[[float], None] = lambda share: None,
@@ -185,8 +171,8 @@ def reference_rows(
 
     ``q`` is (B, H, Nq, D), ``k`` (B, Hkv, Nk, D), ``v`` (B, Hkv, Nk, Dv), H a multiple of Hkv: query head h uses key
     head ``h // (H // Hkv)``. ``rows`` are token numbers below Nq. ``bias`` (B, H, Nq, Nk) is added to the scores, and
-    ``masks`` are the arrays of ``attention.mask``; their axes may also have length 1. ``only`` restricts the result to
-    a group of heads, and all rows to some keys. A ``choice`` of heads takes the place of that group.
+    ``masks`` are the arrays of ``attention.mask``; their axes may also have length 1. A ``choice`` restricts the result
+    to some heads, and ``keys`` restrict all rows to these keys.
 
     NaN and infinities follow the formula: a row that sees a NaN or +inf score is NaN, a visible weight 0 times a value
     inf is NaN, and keys that the mask or a ``bias`` of -inf hides have no effect, whatever they hold. One exception: a
@@ -216,21 +202,16 @@ def reference_rows(
     if block_tokens is not None and block_tokens < 1:
         raise ArgumentError("block_tokens", block_tokens, "at least 1 token", "Leave it out for the default.")
     all_keys = Range(0, k.shape[2])
-    if only is None:
-        only = Group(Range(0, q.shape[0]), Range(0, q.shape[1]), Range(0, k.shape[1])), [all_keys]
-    group, keys = only
-    keys = joined(wanted & all_keys for wanted in keys)
+    keys = joined(wanted & all_keys for wanted in ([all_keys] if keys is None else keys))
     heads_per_key = q.shape[1] // k.shape[1]
     dims = k.shape[3] + v.shape[3]
 
     # A task is some rows of the query heads that share their keys and their mask.
     has_head_masks = attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks)
     task_heads = 1 if has_head_masks else heads_per_key
-    batches: Sequence[int] = range(group.batch.start, group.batch.stop)
-    query_heads: Sequence[int] = range(group.query_heads.start, group.query_heads.stop)
-    if choice is not None:
-        batches = choice.batch
-        query_heads = choice.heads(q.shape[1])
+    choice = choice or HeadChoice.all(q.shape[0])
+    batches = choice.batch
+    query_heads = choice.heads(q.shape[1])
     head_places = Range(0, len(query_heads)).split(task_heads)  # in the result
     pair_arrays = masks if bias is None else [*masks, bias]
     parts = Range(0, len(rows)).split(_task_rows(pair_arrays, max(k.shape[3], v.shape[3]), heads_per_key))
@@ -324,7 +305,7 @@ def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
     return ExpectedAttention(exact.rows, exact.out, exact.rounding.out, exact)
 
 
-def _task_rows(pair_arrays: Sequence[TokenBlocks], dim: int, heads_per_key: int) -> int:
+def _task_rows(pair_arrays: Sequence[TokenSource], dim: int, heads_per_key: int) -> int:
     """Return the number of rows in a task. Their rows of the mask and bias arrays are kept for the second sweep."""
     row_elements = max(1, sum(array.shape[3] for array in pair_arrays if array.shape[2] > 1))
     rows_of_all_heads = min(MAX_KEPT_ELEMENTS // row_elements, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // dim)
