@@ -89,6 +89,11 @@ class Computation:
         """The narrowest type in which the device has multiplied."""
         return tolerance_dtype(np.dtype(np.float64), self.dtype, self.device)
 
+    @property
+    def is_softmax(self) -> bool:
+        """Whether it is attention or its statistics, whose bounds follow the scores of each row."""
+        return self.reduction.kind in ("attention", "attention.statistics")
+
     def expected(self, outputs: Inputs, rows: RowChoice, progress: bool | None = False) -> dict[str, Expected]:
         """Return the reference of the reduction. It avoids the Numba loops if these are under test."""
         compiled = Compiled.of(self.reduction)

@@ -12,12 +12,14 @@ from ..calls.arguments import checked_integer
 from ..scoring.ranges import Range
 from ..storage import Locking
 from .api import opened_inputs
-from .attention_recomputation import PathComparison
+from .attention_recomputation import PathComparison, compare_recomputed_attention
+from .checks import Runs
 from .grid_reports import with_grid
+from .output_differences import OutputComparison
+from .recomputed_rows import compare_recomputed_rows
 from .row_search import RowSearch, all_nan_outputs
 from .tolerance import Report
 from .unfinished_replacement import note_unfinished_replacement
-from .verifiers import verifier_for
 
 
 def compare_with_device(
@@ -37,18 +39,22 @@ def compare_with_device(
         call.refuse_misreading()
         computation = call.computation(stack)
         outputs, arrays = call.outputs(computation, stack)
-        verifier = verifier_for(call.reduction)
         all_arrays = {**call.arrays, **arrays}
-        compare = partial(verifier.compare_with_device, computation, outputs, all_arrays, device=device, seed=seed)
+
+        def compare(runs: Runs) -> PathComparison | OutputComparison:
+            if call.reduction.kind == "attention":
+                return compare_recomputed_attention(computation, outputs, all_arrays, device, runs, seed)
+            return compare_recomputed_rows(computation, outputs, all_arrays, device, runs)
+
         row_inputs = {computation.row_input(name) for name in outputs.named}
         runs = {name: _random_run(rows, seed, computation.inputs[name].shape[2]) for name in row_inputs}
-        report = compare(runs=runs)
+        report = compare(runs)
         if report.verdict == "undetermined":
             stored = report.stored if isinstance(report, PathComparison) else report.checks["stored"]
             search = RowSearch(computation, outputs, arrays, partial(computation.rows_of_runs, runs), seed)
             moved_runs = _runs_with_numbers(search, all_nan_outputs(stored), rows)
             if moved_runs:
-                report = compare(runs=runs | moved_runs)
+                report = compare(runs | moved_runs)
     return with_grid(report, call.arrays.get("q"))
 
 

@@ -2,28 +2,37 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from ..engine import Inputs
-from .checks import Computation, RowChoice, StoredArrays, with_rows
+from .attention_rows import attention_reference, compare_rows
+from .checks import Computation, RowChoice, StoredArrays, check_outputs, row_count, tolerance_dtype, with_rows
+from .coverage import out_of
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
 from .row_search import MAX_PLACES, RowSearch, all_nan_outputs
-from .verifiers import verifier_for
 
 
 def check_sample(
     computation: Computation, outputs: Inputs, rows: RowChoice, *, seed: int | None, tolerance: float | None = None,
     progress: bool | None = False, arrays: StoredArrays | None = None, max_places: int = MAX_PLACES,
 ) -> ErrorReport | OutputsReport:  # fmt: skip
-    """Like ``Verifier.check_rows``. If the ``rows`` of an output are all NaN, look at up to ``max_places`` others.
+    """Compare ``rows`` of ``outputs`` with float64. If those of one are all NaN, look at up to ``max_places`` others.
 
-    ``seed`` is that of the sample, or None if all rows are checked.
+    ``seed`` is that of the sample, or None if all rows are checked. ``arrays`` are the same outputs as arrays of a
+    file, if they are in one.
     """
-    verifier = verifier_for(computation.reduction)
-    check = partial(
-        verifier.check_rows, computation, outputs, seed=seed, tolerance=tolerance, progress=progress, arrays=arrays
-    )
+
+    def check(rows: RowChoice) -> ErrorReport | OutputsReport:
+        if not computation.is_softmax:
+            return check_outputs(computation, outputs, rows, tolerance=tolerance, progress=progress, arrays=arrays)
+        reference = attention_reference(computation.expected(outputs, rows, progress))
+        out = computation.output_rows(outputs, arrays, "out", reference.rows)
+        lse = None
+        if "lse" in outputs.named:
+            lse = computation.output_rows(outputs, arrays, "lse", reference.rows)[..., 0]
+        dtype = tolerance_dtype(outputs["out"].dtype, computation.dtype, computation.device)
+        report = compare_rows(out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype)
+        return out_of(report, row_count(outputs["out"]))
+
     report = check(rows)
     if seed is None:
         return report

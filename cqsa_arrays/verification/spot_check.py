@@ -22,14 +22,12 @@ from ..storage import Locking, describe
 from ..system.errors import CqsaError
 from ..system.units import format_seconds
 from .api import StoredCall, opened_inputs, stored_call, verify_call
-from .attention_verifier import StatisticsVerifier
 from .changed_inputs import names_changed_input
 from .checks import Computation
 from .chosen_heads import evenly_spaced, smaller_choices
 from .computed_by import computed_by
 from .row_search import MAX_PLACES
 from .tolerance import Report
-from .verifiers import verifier_for
 
 ROWS = 32
 FEWER_ROWS = 16, 8, 4, 2
@@ -150,9 +148,8 @@ def estimated_check_s(computation: Computation, rows: int = ROWS) -> float:
     if "k" in inputs:  # all of them: the reference skips none
         batch, heads, queries, _ = inputs["q"].shape
         pairs = visible_pairs(computation.attention.mask, batch, heads, queries, inputs["k"].shape[2])
-    is_compiled = isinstance(verifier_for(computation.reduction), StatisticsVerifier)
     elements = sum(inputs[name].shape[3] for name in "kv" if name in inputs)
-    pair_s = (COMPILED_PAIR_S if is_compiled else NUMPY_PAIR_S) * (1 + elements / DOUBLING_ELEMENTS)
+    pair_s = (COMPILED_PAIR_S if computation.is_softmax else NUMPY_PAIR_S) * (1 + elements / DOUBLING_ELEMENTS)
     head_s = HEAD_S if "k" in inputs else HEAD_S * rows / ROWS  # without keys, reading the rows takes most of it
     seconds = 0.0
     for batch, heads, tokens, _ in computation.output_shapes().values():

@@ -38,7 +38,6 @@ from .sources import read_exactly
 from .tolerance import Tolerance
 from .tuples import compare_results, has_several_arrays, refuse_other_order
 from .unfinished_replacement import note_unfinished_replacement
-from .verifiers import verifier_for
 
 # The reference judges this many random rows, besides those that differ.
 RANDOM_ROWS = 256
@@ -168,7 +167,8 @@ def _output_pairs(
     """Open the outputs by which the two files are compared."""
     arithmetic = coarsest(*(tolerance_dtype(np.dtype("f8"), call.dtype, call.device) for call in (result, reference)))
     pairs: dict[str, OutputPair] = {}
-    for name in verifier_for(result.reduction).compared_outputs(result.reduction):
+    names = ("out", "lse") if result.reduction.kind == "attention" else result.reduction.returns
+    for name in names:
         got = _source(result, name, stack)
         other = _source(reference, name, stack)
         if got.shape != other.shape:
