@@ -36,10 +36,13 @@ def compare_arrays(out: Any, reference: Any, tolerance: Tolerance | float | None
         tolerance = Tolerance(float(tolerance))
     check_shape("out", out.shape, reference.shape)
     shape = tuple(reference.shape)
-    axis, length = _block_axis(shape)
+    # A block is one index of the leading axes, and a range of the next. Only rows longer than a block are split.
+    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
+    length = _BLOCK_ELEMENTS // math.prod(shape[axis + 1 :])
+    blocks = product(np.ndindex(shape[:axis]), Range(0, shape[axis]).split(length))
     block = (*[1] * axis, length, *shape[axis + 1 :])
     with block_reader(out, block, "out") as read_out, block_reader(reference, block, "reference") as read_reference:
-        return _compare_blocks(read_out, read_reference, shape, tolerance)
+        return _compare_blocks(read_out, read_reference, blocks, shape, tolerance)
 
 
 def is_integer(array: Any) -> bool:
@@ -48,15 +51,16 @@ def is_integer(array: Any) -> bool:
 
 
 def _compare_blocks(
-    read_out: BlockReader, read_reference: BlockReader, shape: Index, tolerance: Tolerance
-) -> ErrorReport:
+    read_out: BlockReader, read_reference: BlockReader, blocks: Iterator[tuple[Index, Range]], shape: Index,
+    tolerance: Tolerance,
+) -> ErrorReport:  # fmt: skip
     """Sum up the errors block by block, and keep the worst row and the worst element."""
     error_norm = 0.0
     reference_norm = 0.0
     nans = shared_nans = infs = mismatches = 0
     worst_row = RowError((), -1.0)  # any real error is larger
     worst_element = ElementError((), -1.0, 0.0, 0.0)
-    for leading, part in _blocks(shape):  # an index of the first axes, and a range of the next one
+    for leading, part in blocks:  # an index of the first axes, and a range of the next one
         stored = read_out(leading, part)
         stored_reference = read_reference(leading, part)
         with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
@@ -92,18 +96,6 @@ def _compare_blocks(
     rows = math.prod(shape[:-1])
     coverage = coverage_of(rows, math.prod(shape), shared_nans)
     return ErrorReport(frobenius, worst_row, worst_element, nans, infs, mismatches, rows, tolerance, coverage=coverage)
-
-
-def _blocks(shape: Index) -> Iterator[tuple[Index, Range]]:
-    """Return the blocks of an array: each is one index of the leading axes, and a range of the next axis."""
-    axis, length = _block_axis(shape)
-    return product(np.ndindex(shape[:axis]), Range(0, shape[axis]).split(length))
-
-
-def _block_axis(shape: Index) -> tuple[int, int]:
-    """Return the axis of which a block has a range, and its length. Only rows longer than a block are split."""
-    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
-    return axis, _BLOCK_ELEMENTS // math.prod(shape[axis + 1 :])
 
 
 def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 import numpy as np
 
 from ..system.units import counted
-from ..system.wording import joined_words
 
 Errors = TypeVar("Errors", bound=Any)  # an ErrorReport or OutputErrors
 
@@ -92,15 +91,3 @@ def coverage_lines(coverage: Coverage | None, noun: str, place: str = "") -> lis
         return [line]
     advice = "Look for NaN or infinities in the inputs."
     return [line, f"  undetermined: all these elements are NaN, so no number was checked. {advice}"]
-
-
-def lines_of_arrays(coverages: Mapping[str, Coverage | None], noun: str) -> list[str]:
-    """Return ``coverage_lines`` for named arrays. Those with the same counts share their lines."""
-    names_by_coverage: dict[Coverage | None, list[str]] = {}
-    for name, coverage in coverages.items():
-        names_by_coverage.setdefault(coverage, []).append(f"/{name}")
-    lines = []
-    for coverage, names in names_by_coverage.items():
-        each = "each of " if len(names) > 1 else ""
-        lines += coverage_lines(coverage, noun, f" of {each}{joined_words(names)}")
-    return lines

@@ -193,7 +193,11 @@ class OutputPair:
         """Return the relative errors that one row may have, and all rows together."""
         if is_integer(self.got):
             return 1.0, math.inf
-        limits = _float_tolerance(self.got, self.other, self.arithmetic, self.tolerance)
+        limits = tolerance_of(coarsest(self.got.dtype.name, self.other.dtype.name, self.arithmetic))
+        if isinstance(self.tolerance, Tolerance):
+            limits = self.tolerance
+        elif self.tolerance is not None:
+            limits = replace(limits, frobenius=float(self.tolerance))
         if self.name == "lse":
             return limits.lse, math.inf
         return limits.row_of(self.got.shape[3]), limits.frobenius
@@ -203,7 +207,9 @@ class OutputPair:
         parts = Range(0, tokens).split(max(1, _BLOCK_ELEMENTS // dim))
         for b, h, part in product(range(batch), range(heads), parts):
             got, other = self._read(b, h, part)
-            errors, sizes = _row_norms(got, other)
+            difference, _ = differences(got, other)
+            errors = norms(difference)
+            sizes = norms(finite(other))
             may_tie = is_settled = np.zeros(len(part), bool)
             if self.scores is not None and errors.any():
                 got_scores, other_scores = self.scores._read(b, h, part)
@@ -241,19 +247,3 @@ def _worst_tokens(tokens: np.ndarray, errors: np.ndarray, count: int) -> tuple[n
     _, firsts = np.unique(tokens[order], return_index=True)
     kept = order[np.sort(firsts)[:count]]
     return tokens[kept], errors[kept]
-
-
-def _row_norms(got: np.ndarray, other: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the norms of the differences of the rows, and the norms of the rows of ``other``."""
-    difference, _ = differences(got, other)
-    return norms(difference), norms(finite(other))
-
-
-def _float_tolerance(
-    got: TokenSource, other: TokenSource, arithmetic: str, tolerance: Tolerance | float | None
-) -> Tolerance:
-    """Return the caller's ``tolerance``, completed by that of the coarsest type."""
-    default = tolerance_of(coarsest(got.dtype.name, other.dtype.name, arithmetic))
-    if tolerance is None:
-        return default
-    return tolerance if isinstance(tolerance, Tolerance) else replace(default, frobenius=float(tolerance))

@@ -12,7 +12,9 @@ from ..operations.exact import finite, norms
 from ..planner.sample import Expected
 from ..storage.grids.naming import cell_text
 from ..system.pickles import defaults_for_new_fields
-from .coverage import Coverage, count_shared_nans, coverage_of, is_only_nan, lines_of_arrays
+from ..system.wording import joined_words
+from .arrays import differences
+from .coverage import Coverage, count_shared_nans, coverage_lines, coverage_of, is_only_nan
 from .error_report import excused_text
 from .tolerance import Report, Verdict, before_overflow, heading, worst_verdict
 
@@ -91,9 +93,16 @@ def worst_place(errors: OutputErrors) -> tuple[str, str]:
 
 
 def coverage_lines_of(outputs: Sequence[OutputErrors]) -> list[str]:
-    """Return the lines about how much of the ``outputs`` was compared."""
+    """Return the lines about how much of the ``outputs`` was compared. Those with the same counts share their lines."""
     noun = "cell" if any(output.grid for output in outputs) else "row"
-    return lines_of_arrays({output.name: output.coverage for output in outputs}, noun)
+    names_by_coverage: dict[Coverage | None, list[str]] = {}
+    for output in outputs:
+        names_by_coverage.setdefault(output.coverage, []).append(f"/{output.name}")
+    lines = []
+    for coverage, names in names_by_coverage.items():
+        each = "each of " if len(names) > 1 else ""
+        lines += coverage_lines(coverage, noun, f" of {each}{joined_words(names)}")
+    return lines
 
 
 @defaults_for_new_fields
@@ -211,10 +220,8 @@ def output_errors(
 
 def _errors_and_shares(got: np.ndarray, values: np.ndarray, allowed: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the norm of the error of each row, and its ratio to the ``allowed`` error. Neither is NaN or infinite."""
-    largest = np.finfo(np.float64).max
-    alike = (got == values) | (np.isnan(got) & np.isnan(values))
-    differences = np.where(alike, 0.0, got - values)
-    errors = np.nan_to_num(norms(differences), nan=largest)
+    difference, _ = differences(got, values)
+    errors = np.nan_to_num(norms(difference))
     shares = np.nan_to_num(np.where(errors > 0, errors / allowed, 0.0))
-    shares[~np.isfinite(differences).all(axis=1)] = largest  # no bound allows another NaN or infinity
+    shares[~np.isfinite(difference).all(axis=1)] = np.finfo(np.float64).max  # no bound allows another NaN or infinity
     return errors, shares

@@ -10,23 +10,21 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import numpy as np
 
 from ..durable import KnownInput, require_finished
 from ..operations.attention.reference.rounding import DEVIATIONS
-from ..operations.attention.reference.rows import sample_rows
 from ..planner.protocols import Verified
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, LazyArray, Locking, TokenSource, dataset, describe_argument, split_reference
+from ..storage import Layout, LazyArray, Locking, TokenSource, dataset, describe_argument, split_reference
 from ..storage.arguments.same_arrays import refuse_same_array
 from ..storage.grids.patches import Patches
 from ..system.errors import ArgumentError, StorageError
 from .api import StoredCall, opened_inputs, stored_call
 from .arrays import compare_arrays
-from .checks import coarsest, tolerance_dtype
+from .checks import RowChoice, coarsest, sampled, tolerance_dtype, with_rows
 from .computed_by import origin_lines
 from .error_report import ErrorReport
 from .first_array_report import FirstArrayReport
@@ -86,7 +84,9 @@ def compare_files(
     if result_call is None or reference_call is None or _operation_of(result_call) != _operation_of(reference_call):
         return replace(compare_results(given["result"], given["reference"], tolerance), origins=origins)
     comparison = _compare_calls(result_call, reference_call, tolerance, seed, origins)
-    return _with_first_array(comparison, given["result"], given["reference"], tolerance)
+    if given["result"].shape != given["reference"].shape:  # their layouts differ
+        return comparison
+    return FirstArrayReport.of(compare_arrays(given["result"], given["reference"], tolerance), comparison)
 
 
 def _compare_calls(
@@ -95,15 +95,6 @@ def _compare_calls(
     """Return the report of ``_compare_outputs``, with the ``origins`` and the grid of the two files."""
     report = replace(_compare_outputs(result, reference, tolerance, seed), origins=origins)
     return with_grid(report, result.rows(report.differences[0].name))
-
-
-def _with_first_array(
-    comparison: OutputComparison, result: DiskArray, reference: DiskArray, tolerance: Tolerance | float | None
-) -> FirstArrayReport | OutputComparison:
-    """Add the errors of the arrays as which two outputs open. The report has them as its own attributes."""
-    if result.shape != reference.shape:  # their layouts differ
-        return comparison
-    return FirstArrayReport.of(compare_arrays(result, reference, tolerance), comparison)
 
 
 def _call_in(reference: str, locking: Locking) -> StoredCall | None:
@@ -147,11 +138,12 @@ def _compare_outputs(
         for pair in _statistics_pairs(result, reference, pairs[0].arithmetic, stack):
             compared.append((pair, pair.differences(max_tokens=max_tokens)))
         tokens = np.unique(np.concatenate([differences.tokens for _, differences in compared]))
+        rows = with_rows(sampled(RANDOM_ROWS, seed), tokens)
         try:
-            checks = _check_both(result, reference, tokens, seed)
+            checks = _check_both(result, reference, rows, len(tokens), seed)
         except (ArgumentError, StorageError) as error:
             return replace(report, note=f"Rounding may explain this, but the inputs cannot be checked: {error}")
-        unchecked = sum(_unchecked_rows(pair, differences, max_tokens, tokens, seed) for pair, differences in compared)
+        unchecked = sum(_unchecked_rows(pair, differences, max_tokens, rows) for pair, differences in compared)
     noun = "cells" if isinstance(result.rows(pairs[0].name), Patches) else "rows"
     note = f"The {noun} that differ{' most' if unchecked else ''}, and a sample of the others, against float64:"
     return replace(report, checks=checks, note=note, unchecked=unchecked)
@@ -234,27 +226,21 @@ def _token_count(known: KnownInput) -> int:
     return Layout(known.layout).logical_shape(known.shape)[2]
 
 
-def _rows_to_check(differing: np.ndarray, seed: int, tokens: int) -> np.ndarray:
-    """Return the ``differing`` tokens and a random sample, of an output with that many ``tokens``."""
-    return np.union1d(sample_rows(tokens, RANDOM_ROWS, seed), differing[differing < tokens])
-
-
-def _unchecked_rows(pair: OutputPair, differences: Differences, max_tokens: int, tokens: np.ndarray, seed: int) -> int:
-    """Count the differing rows of an output that neither the ``tokens`` nor the sample have covered."""
+def _unchecked_rows(pair: OutputPair, differences: Differences, max_tokens: int, checked: RowChoice) -> int:
+    """Count the differing rows of an output that are not among the ``checked`` ones."""
     if len(differences.tokens) < max_tokens:
         return 0
-    return pair.differing_rows(differences.errors, without=_rows_to_check(tokens, seed, pair.got.shape[2]))
+    return pair.differing_rows(differences.errors, without=checked(pair.got.shape[2]))
 
 
 def _check_both(
-    result: StoredCall, reference: StoredCall, differing: np.ndarray, seed: int
+    result: StoredCall, reference: StoredCall, rows: RowChoice, differing: int, seed: int
 ) -> dict[str, ErrorReport | OutputsReport]:
     """Check both files against float64, and return the reports by path.
 
-    Both are held to the same call: that of ``reference``, or that of ``result`` if only its inputs are found. The rows
-    checked are the ``differing`` tokens and a random sample.
+    Both are held to the same call: that of ``reference``, or that of ``result`` if only its inputs are found. The
+    ``rows`` are a random sample, and that many ``differing`` tokens.
     """
-    rows = partial(_rows_to_check, differing, seed)
     try:
         shared_call = opened_inputs(reference.path, reference.locking)
     except (ArgumentError, StorageError):
@@ -268,7 +254,7 @@ def _check_both(
             computation = replace(shared, reduction=reduction, device=call.device, by_numba=call.by_numba)
             outputs, arrays = call.outputs(computation, stack)
             report = check_sample(computation, outputs, rows, seed=seed, arrays=arrays)
-            if isinstance(report, ErrorReport) and len(differing) > _FEW_TOKENS:
+            if isinstance(report, ErrorReport) and differing > _FEW_TOKENS:
                 # These rows were chosen for their errors, so that of all together may be as large as that of one.
                 report = replace(report, inherent=DEVIATIONS * report.inherent)
             checks[call.path] = report
