@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Hashable, Iterable, Iterator
-from copy import copy
 from itertools import product
-from typing import Self
 
 import numpy as np
 
@@ -20,7 +18,7 @@ from ..boxes.copied import CopiedBoxes
 from ..integrity.content import Check, never_stop
 from ..sources.box_source import BoxSource
 from ..sources.converted import ConvertedSource, as_booleans
-from ..sources.source import MapSupport, Source, TokenSource
+from ..sources.source import Source, TokenSource, WrappedSource
 from .boxes import boxes_of, largest_box
 from .edges import PaddedAxis, indices_inside
 from .gather import gather_patches
@@ -40,19 +38,21 @@ INDEX_TABLES = 6
 UNPLANNED_BYTES = 256 << 20
 
 
-class PatchSource(TokenSource):
+class PatchSource(WrappedSource, TokenSource):
     """A TokenSource with a row for each cell of the array that ``cells`` reads.
 
     With the ``layout`` KEYS, it has one vector instead. A mask of integers is read as booleans if it ``is_mask``.
     Open sources with the same ``array_key`` read the same array.
     """
 
+    original: BoxSource
+
     def __init__(
         self, cells: BoxSource, geometry: PatchGeometry, layout: Layout, *, array_key: object, is_mask: bool
     ) -> None:
         self.geometry = geometry
         self.array_key = array_key
-        self.cells = cells
+        self.original = cells
         holds_integers = cells.holds_integers or cells.dtype.kind in "iu"
         is_mask_of_integers = is_mask and geometry.dtype is None and holds_integers
         if is_mask_of_integers or geometry.is_presence:
@@ -83,12 +83,9 @@ class PatchSource(TokenSource):
         return None if key is None else (key, self.geometry, self.layout, self.dtype)
 
     @property
-    def innermost(self) -> Source:
-        return self.cells.innermost
-
-    @property
-    def bytes_read(self) -> int:  # type: ignore[override]
-        return self.cells.bytes_read
+    def cells(self) -> BoxSource:
+        """The source of its array."""
+        return self.original
 
     @property
     def can_have_gaps(self) -> bool:
@@ -302,23 +299,6 @@ class PatchSource(TokenSource):
             for axis, wanted in zip(geometry.axes, self._with_margins(box), strict=True):
                 stored[axis] &= wanted
             yield from self.cells.prefetch(tuple(stored))
-
-    def mapping(self) -> MapSupport:
-        return self.cells.mapping()
-
-    def with_map(self) -> Self:
-        clone = copy(self)
-        clone.cells = self.cells.with_map()
-        return clone
-
-    def use_scratch(self, folder: str | None) -> None:
-        self.cells.use_scratch(folder)
-
-    def overlaps(self, array: np.ndarray) -> bool:
-        return self.cells.overlaps(array)
-
-    def close(self) -> None:
-        self.cells.close()
 
 
 def _read_runs(cells: BoxSource, runs: list[list[Range]]) -> np.ndarray:
