@@ -144,10 +144,7 @@ class PatchSource(WrappedSource, TokenSource):
     def _padded_elements(self, cells: int) -> int:
         """Return how many elements are read for a box of up to this many ``cells``."""
         geometry = self.geometry
-        lengths = list(geometry.array_shape)
-        for axis, length, size in zip(geometry.axes, largest_box(geometry.grid, cells), geometry.sizes, strict=True):
-            lengths[axis] = length + size - 1
-        return math.prod(lengths)
+        return math.prod(geometry.padded_shape(largest_box(geometry.grid, cells)))
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """A box while it is read, or in three stages of padding and one of conversion; and tables of indices."""

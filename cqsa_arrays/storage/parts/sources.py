@@ -240,8 +240,7 @@ class JoinedInput(PartsInput, Generic[S]):
         for index in range(first_span, stop_span):
             span = self._spans[index]
             common = joined & Range(self._starts[index], self._starts[index + 1])
-            shift = span.first - self._starts[index]
-            in_part = Range(common.start + shift, common.stop + shift)
+            in_part = common.shifted(span.first - self._starts[index])
             yield PartPiece(span.part, in_part, common.within(joined))
 
     @contextmanager

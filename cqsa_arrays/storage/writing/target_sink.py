@@ -7,6 +7,9 @@ Short sequences are written many heads and batch entries at a time, with or with
 On a disk with little room, the file shrinks before a box is written, so the file and the array together need no more
 than the uncompressed result. If even that is too much for a local disk, rows go straight to the array, which then
 rewrites its chunks. A lossy filter would round them each time, so such an array is refused then.
+
+Shapes and boxes have the axes (batch axes..., heads, tokens, features), whatever the layout. Those of an output with a
+grid have its axes.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from ...system.errors import StorageError, as_storage_error
 from ...system.wording import Choice
 from ..base.dtypes import copy_elements
 from ..base.rows import JOINED_BYTES
+from ..base.tiles import Box, Shape, key_of, shape_of, split, whole, within
 from ..grids.boxes import boxes_of
 from ..sources.stored_array import GridAxes, Output
 from .slot_file import BOX_INDEX_BYTES, NoRoomError, SlotFile, open_slot_files
@@ -35,10 +39,6 @@ from .targets import DiskTarget
 
 logger = logging.getLogger("cqsa_arrays")
 
-# Shapes and boxes have the axes (batch axes..., heads, tokens, features), whatever the layout. Those of an output with
-# a grid have its axes.
-Shape = tuple[int, ...]
-Box = tuple[Range, ...]
 # The size of a box, unless a chunk is larger.
 BOX_BYTES = 256 << 10
 # The axes along which a box of that size grows, in this order: the features, then the tokens.
@@ -170,14 +170,14 @@ class _Writer:
         features = Range(0, block.shape[3])
         for entries, box in boxes_of(batch, _batch_axes(self._target, self._output), len(batch)):
             place = (*box, heads, tokens, features)
-            self._put(place, block[entries.within(batch)].reshape(_shape_of(place)))
+            self._put(place, block[entries.within(batch)].reshape(shape_of(place)))
 
     def _write_cells(self, grid: GridAxes, cells: Range, rows: np.ndarray) -> None:
-        vector = [Range(0, length) for length in grid.vector]
+        vector = whole(grid.vector)
         for part, box in boxes_of(cells, grid.cells, self._output.rows(0).slice_tokens):
             place = (*box, *vector)
             block = _contiguous(rows[part.within(cells)], self._output.dtype)
-            self._put(place, block.reshape(_shape_of(place)))
+            self._put(place, block.reshape(shape_of(place)))
 
     def _put(self, place: Box, rows: np.ndarray) -> None:
         """Write ``rows``, the elements of ``place``, in pieces that are small enough to convert."""
@@ -185,7 +185,7 @@ class _Writer:
             self._store(place, rows)
             return
         for piece in product(*map(Range.split, place, self._piece_shape(rows))):
-            self._store(piece, rows[tuple(map(Range.within, piece, place))])
+            self._store(piece, rows[within(piece, place)])
 
     def _piece_shape(self, rows: np.ndarray) -> Shape:
         """Return the shape of one write of ``rows``. It grows in the order of storage, so that it has few runs."""
@@ -205,10 +205,10 @@ class _Writer:
             ranges = (*outer, *layout.order((batch, heads, tokens, features)))
             if not outer:  # several batch axes come only with layouts that keep the order of the axes
                 block = layout.physical(block)
-        block = _contiguous(block, self._output.dtype).reshape(_shape_of(ranges))
+        block = _contiguous(block, self._output.dtype).reshape(shape_of(ranges))
         self.has_written = True
         with _write_errors(self._target):
-            self._target.write(tuple(part.slice for part in ranges), block)
+            self._target.write(key_of(ranges), block)
 
 
 class _ChunkWriter(_Writer):
@@ -264,7 +264,7 @@ class _ChunkWriter(_Writer):
         """Put ``rows``, a ``part`` of one box, into the slot of that box. Raises NoRoomError."""
         number = self._number(part)
         box = self._box(number)
-        shape = _shape_of(box)
+        shape = shape_of(box)
         # A run of adjacent elements spans the last axis on which the part is shorter than its box, and all later axes.
         run_axis = max((axis for axis, length in enumerate(shape) if rows.shape[axis] < length), default=0)
         run_count = math.prod(rows.shape[:run_axis])
@@ -279,9 +279,9 @@ class _ChunkWriter(_Writer):
 
     def _write_runs(self, number: int, box: Box, part: Box, rows: np.ndarray, run_axis: int) -> None:
         """Write ``rows`` to their slot, in a run for each index of the axes before ``run_axis``."""
-        shape = _shape_of(box)
+        shape = shape_of(box)
         strides = [math.prod(shape[axis + 1 :]) * self._grid.itemsize for axis in range(len(shape))]
-        corner = (axis.start - whole.start for axis, whole in zip(part, box, strict=True))
+        corner = (axis.start for axis in within(part, box))
         start_bytes = sum(map(mul, corner, strides))
         file = self._file_of(box)
         for index in product(*map(range, rows.shape[:run_axis])):
@@ -291,10 +291,10 @@ class _ChunkWriter(_Writer):
     def _rewrite_slot(self, number: int, box: Box, part: Box, rows: np.ndarray) -> None:
         """Read the whole slot, put ``rows`` into it, and write it back."""
         file = self._file_of(box)
-        elements = np.zeros(_shape_of(box), self._output.dtype)
+        elements = np.zeros(shape_of(box), self._output.dtype)
         if self._collected[number]:
             file.read(number, elements)
-        copy_elements(elements[tuple(map(Range.within, part, box))], rows)
+        copy_elements(elements[within(part, box)], rows)
         file.write(number, elements, 0)
 
     def _write_box(self, number: int) -> None:
@@ -322,7 +322,7 @@ class _ChunkWriter(_Writer):
         """Return the elements of a box, and release its slot."""
         box = self._box(number)
         file = self._file_of(box)
-        elements = np.empty(_shape_of(box), self._output.dtype)
+        elements = np.empty(shape_of(box), self._output.dtype)
         file.read(number, elements)
         file.release(number)
         return elements
@@ -332,14 +332,10 @@ class _ChunkWriter(_Writer):
             self._store(piece, piece_elements)
 
 
-def _shape_of(place: Box) -> Shape:
-    return tuple(map(len, place))
-
-
 def _parts(place: Box, elements: np.ndarray, shape: Shape) -> Iterator[tuple[Box, np.ndarray]]:
     """Cut ``place`` at the multiples of ``shape``, and with it its ``elements``."""
-    for part in product(*map(Range.split_at_multiples, place, shape)):
-        yield part, elements[tuple(map(Range.within, part, place))]
+    for part in split(place, shape):
+        yield part, elements[within(part, place)]
 
 
 def _contiguous(block: np.ndarray, dtype: np.dtype) -> np.ndarray:
