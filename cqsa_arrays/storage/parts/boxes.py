@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 
 import numpy as np
 
@@ -13,7 +13,6 @@ from ...system.errors import StorageError
 from ..base.placement import Indices
 from ..base.tiles import MIN_TILE_BYTES, Box, shape_of, split, tile_shape, within
 from ..sources.box_source import BoxSource
-from ..sources.source import MapSupport
 from ..sources.stored_array import StoredArray
 from .files import PartFiles
 from .source_chunks import unit_extents
@@ -46,9 +45,6 @@ class JoinedBoxes(JoinedInput[BoxSource], BoxSource):
         wider_bytes = max(0, pieces_bytes - elements * self.box_dtype.itemsize)
         return max(pieces_bytes, wider_bytes + max(part.staging_bytes(elements) for part in self._models))
 
-    def mapping(self) -> MapSupport:
-        return self._mapping
-
     def prefetch(self, box: Box) -> Iterator[None]:
         with suppress(StorageError):  # ``read`` will raise it
             for piece in self._pieces(box[self._axis]):
@@ -62,10 +58,9 @@ class JoinedBoxes(JoinedInput[BoxSource], BoxSource):
     def _measure_parts(self) -> None:
         self._models = []  # they are closed, but still tell their needs
         mappings = []
-        for number in self._largest_parts:
-            with closing(self._open_part(self.files.unchanged_part(number))) as source:
-                self._models.append(source)
-                mappings.append(source.mapping())
+        for source in self._largest_sources():
+            self._models.append(source)
+            mappings.append(source.mapping())
         self._mapping = map_of_parts(mappings)
         self.held_bytes = max(part.held_bytes for part in self._models) * self._max_open
         self.touched_bytes = max(part.touched_bytes for part in self._models)

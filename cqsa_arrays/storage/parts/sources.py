@@ -89,14 +89,13 @@ class PartsInput(Source):
 
 
 class _Needs(NamedTuple):
-    """The most that any part needs, and how the most demanding one is read."""
+    """What reading a part needs, and the units in which it is read."""
 
     staging_bytes: int
     held_bytes: int
     touched_bytes: int
     cell: tuple[int, int, int, int]
     whole_cell: tuple[int, int, int, int]
-    mapping: MapSupport
 
 
 class PartPiece(NamedTuple):
@@ -192,6 +191,8 @@ class _OpenParts(Generic[S]):
 class JoinedInput(PartsInput, Generic[S]):
     """Parts that follow each other along one axis. Each is read by its own source, as if it were the only one."""
 
+    _mapping: MapSupport
+
     def __init__(self, files: PartFiles, open_source: Callable[[StoredArray], S]) -> None:
         super().__init__(files)
         assert files.spans is not None
@@ -208,7 +209,7 @@ class JoinedInput(PartsInput, Generic[S]):
 
     @abstractmethod
     def _measure_parts(self) -> None:
-        """Open the ``_largest_parts``, and note what they need."""
+        """Note what the ``_largest_sources`` need, and their ``_mapping``."""
 
     @property
     def bytes_read(self) -> int:  # type: ignore[override]
@@ -224,6 +225,9 @@ class JoinedInput(PartsInput, Generic[S]):
             self._threads = threads, allowed_bytes
             self._open_parts.close()
             self._measure_parts()
+
+    def mapping(self) -> MapSupport:
+        return self._mapping
 
     def with_map(self) -> Self:
         clone = copy(self)
@@ -259,6 +263,12 @@ class JoinedInput(PartsInput, Generic[S]):
             stored.use_threads(*self._threads)
         return source
 
+    def _largest_sources(self) -> Iterator[S]:
+        """Open the ``_largest_parts`` in turn."""
+        for number in self._largest_parts:
+            with closing(self._open_part(self.files.unchanged_part(number))) as source:
+                yield source
+
     @lazy_attribute
     def _largest_parts(self) -> set[int]:
         """The numbers of the parts that may need the most memory.
@@ -289,10 +299,11 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
         super().__init__(files, open_source)
         self.shape = files.array.logical_shape
         self.layout = files.array.layout
-        self.cell = self._needs.cell
-        self.whole_cell = self._needs.whole_cell
-        self.held_bytes = self._needs.held_bytes * self._max_open
-        self.touched_bytes = self._needs.touched_bytes
+        most_demanding = max(self._needs)  # by staging_bytes, which is the first field
+        self.cell = most_demanding.cell
+        self.whole_cell = most_demanding.whole_cell
+        self.held_bytes = max(need.held_bytes for need in self._needs) * self._max_open
+        self.touched_bytes = max(need.touched_bytes for need in self._needs)
 
     def use_large_reads(self, *, has_room: bool) -> None:
         has_heads_to_join = math.prod(self.shape[:2]) > 1
@@ -307,10 +318,7 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
         return source
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        return self._needs.staging_bytes
-
-    def mapping(self) -> MapSupport:
-        return self._needs.mapping
+        return max(need.staging_bytes for need in self._needs)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self.files.array.label)
@@ -327,29 +335,15 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
                         yield from part.source.prefetch(batch, heads, piece.in_part)
 
     def _measure_parts(self) -> None:
-        """Open the largest parts in turn, and keep the most that reading any of them needs."""
         needs = []
-        for number in self._largest_parts:
-            stored = self.files.unchanged_part(number)
-            with closing(self._open_part(stored)) as source:
-                part_needs = _Needs(
-                    staging_bytes=source.staging_bytes(self.dtype),
-                    held_bytes=source.held_bytes,
-                    touched_bytes=source.touched_bytes,
-                    cell=source.cell,
-                    whole_cell=copied_cell(source),
-                    mapping=source.mapping(),
-                )
-            needs.append(part_needs)
-        most_demanding = max(needs)  # by staging_bytes, which is the first field
-        self._needs = _Needs(
-            staging_bytes=max(need.staging_bytes for need in needs),
-            held_bytes=max(need.held_bytes for need in needs),
-            touched_bytes=max(need.touched_bytes for need in needs),
-            cell=most_demanding.cell,
-            whole_cell=most_demanding.whole_cell,
-            mapping=map_of_parts([need.mapping for need in needs]),
-        )
+        mappings = []
+        for source in self._largest_sources():
+            staging_bytes = source.staging_bytes(self.dtype)
+            whole_cell = copied_cell(source)
+            needs.append(_Needs(staging_bytes, source.held_bytes, source.touched_bytes, source.cell, whole_cell))
+            mappings.append(source.mapping())
+        self._needs = needs
+        self._mapping = map_of_parts(mappings)
 
 
 def map_of_parts(mappings: Sequence[MapSupport]) -> MapSupport:

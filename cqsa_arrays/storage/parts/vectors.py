@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable
 
 import numpy as np
 
 from ...scoring.ranges import Range
 from ..base.dtypes import check_widening, copy_elements
-from ..sources.source import MapSupport, TokenSource
+from ..sources.source import TokenSource
 from ..sources.stored_array import StoredArray
 from .files import PartFiles
 from .sources import JoinedInput, map_of_parts
@@ -27,9 +26,6 @@ class JoinedVector(JoinedInput[TokenSource], TokenSource):
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         return self._staging_bytes
-
-    def mapping(self) -> MapSupport:
-        return self._mapping
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self.files.array.label)
@@ -66,12 +62,6 @@ class JoinedVector(JoinedInput[TokenSource], TokenSource):
             self.touched_bytes = max(self.touched_bytes, source.touched_bytes)
             mappings.append(source.mapping())
         self._mapping = map_of_parts(mappings)
-
-    def _largest_sources(self) -> Iterator[TokenSource]:
-        """Open the ``_largest_parts`` in turn."""
-        for number in self._largest_parts:
-            with closing(self._open_part(self.files.unchanged_part(number))) as source:
-                yield source
 
 
 def _holds_integers(part: StoredArray) -> bool:
