@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from ...system.platforms import host
+from ..zarr.store import statuses_below
 from .file_state import ZARR_METADATA
 
 # The command that restores times names at most this many files.
@@ -30,7 +31,8 @@ def file_times(paths: Iterable[str]) -> tuple[FileTime, ...]:
     for path in paths:
         with suppress(OSError):  # whoever reads the file reports that
             status = os.stat(path)
-            mtime_ns = max(_times_below(folder_or_file(path)), default=status.st_mtime_ns)
+            below = statuses_below(folder_or_file(path))
+            mtime_ns = max((other.st_mtime_ns for other in below), default=status.st_mtime_ns)
             times.append(FileTime(path, status.st_ino % _INODE_LIMIT, mtime_ns))
     return tuple(times)
 
@@ -38,13 +40,6 @@ def file_times(paths: Iterable[str]) -> tuple[FileTime, ...]:
 def folder_or_file(path: str) -> str:
     """Return the folder of a Zarr array for its metadata file, and any other path as it is."""
     return os.path.dirname(path) if os.path.basename(path) in ZARR_METADATA else path
-
-
-def _times_below(path: str) -> Iterator[int]:
-    for folder, _, files in os.walk(path, followlinks=True):
-        for name in (os.curdir, *files):
-            with suppress(FileNotFoundError):  # deleted meanwhile, which changes the folder
-                yield os.stat(os.path.join(folder, name)).st_mtime_ns
 
 
 def modified_files(before: Sequence[FileTime], now: Sequence[FileTime]) -> list[FileTime]:

@@ -158,10 +158,15 @@ def part_statuses(path: str) -> Iterator[os.stat_result]:
     Writing or deleting a chunk leaves the metadata file as it is.
     """
     if os.path.basename(path) in _METADATA:
-        for folder, _, files in os.walk(os.path.dirname(path), followlinks=True):
-            for name in (os.curdir, *files):
-                with suppress(FileNotFoundError):  # deleted meanwhile, which changes the folder
-                    yield os.stat(os.path.join(folder, name))
+        yield from statuses_below(os.path.dirname(path))
+
+
+def statuses_below(top: str) -> Iterator[os.stat_result]:
+    """Yield the status of the folder ``top`` and of everything in it; nothing for a file."""
+    for folder, _, files in os.walk(top, followlinks=True):
+        for name in (os.curdir, *files):
+            with suppress(FileNotFoundError):  # deleted meanwhile, which changes the folder
+                yield os.stat(os.path.join(folder, name))
 
 
 def is_cheaper_to_sample(source: Source) -> bool:
