@@ -18,7 +18,7 @@ from ..base.archives import READ_ERRORS
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
-from ..lookup.inspection import Locking, opened
+from ..lookup.inspection import Locking, opened_dataset
 from ..metadata import netcdf
 from ..metadata.conventions import dataset_behind, joined_variables, library_of
 from ..metadata.coordinate_variable import Key
@@ -111,7 +111,7 @@ def file_variable(array: Any) -> FileVariable | None:
 def opened_variable(stored: StoredArray, locking: Locking) -> Iterator[FileVariable]:
     """Open the array that ``stored`` describes in an HDF5 file or a Zarr store, with its axes as they are stored."""
     if stored.kind not in zarr_store.KINDS:
-        reopen = partial(_opened_dataset, stored.path, locking)
+        reopen = partial(opened_dataset, stored.path, locking)
         with reopen(stored.name) as dataset:
             yield _Hdf5Variable(dataset, dataset.name, reopen)
         return
@@ -120,14 +120,6 @@ def opened_variable(stored: StoredArray, locking: Locking) -> Iterator[FileVaria
         yield _in_folder(array, stored.file_or_folder)
     else:
         yield _ZarrVariable(array, stored.path, posixpath.join("/", stored.name), partial(_open_zipped, stored.path))
-
-
-@contextmanager
-def _opened_dataset(file_path: str, locking: Locking, path: str) -> Iterator[Any]:
-    with opened(file_path, locking) as file:
-        from ..h5.links import encoded
-
-        yield file[encoded(path)]
 
 
 class _Hdf5Variable(FileVariable):

@@ -185,16 +185,14 @@ def _bits_flaw(
     stored: StoredArray, dataset: h5py.Dataset, sources: Sequence[StoredArray], locking: Locking
 ) -> Flaw | None:
     """Return the flaw that an attribute marks integers as bfloat16 either in a virtual dataset or in a source."""
-    from ..h5.links import encoded
-
     for source in sources:
         if (source.dtype == BFLOAT16) == (stored.dtype == BFLOAT16):
             continue
         if stored.dtype == BFLOAT16:
             has_bits = dataset.dtype.kind != "f"
         else:
-            with opened(source.path, locking) as file:
-                has_bits = file[encoded(source.name)].dtype.kind != "f"
+            with opened_dataset(source.path, locking, source.name) as source_dataset:
+                has_bits = source_dataset.dtype.kind != "f"
         if has_bits:  # HDF5 converts only its own floats by their values
             found = (
                 f"{stored.place} of type {stored.dtype.name}, whose source {source.place} has type {source.dtype.name}"
@@ -366,11 +364,11 @@ def _is_dimension_without_numbers(root: h5py.Group, name: str) -> bool:
     return False
 
 
-def check_locking(locking: object, argument: str = "locking") -> None:
+def check_locking(locking: object) -> None:
     """Raise ArgumentError if h5py does not accept ``locking``."""
     if not (locking is None or isinstance(locking, bool) or locking == "best-effort"):
         remedy = "Pass False for files on disks without locks."
-        raise ArgumentError(argument, repr(locking), "True, False, 'best-effort' or None", remedy)
+        raise ArgumentError("locking", repr(locking), "True, False, 'best-effort' or None", remedy)
 
 
 def _preload_hdf5() -> None:
@@ -392,3 +390,12 @@ def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
         raise StorageError(f"{path} is {what}. Name a file that holds arrays.")
     with as_storage_error(f"{path} is damaged", kinds=(OSError, RuntimeError)), open_for_reading(path, locking) as file:
         yield file
+
+
+@contextmanager
+def opened_dataset(path: str, locking: Locking, name: str) -> Iterator[h5py.Dataset]:
+    """Like ``opened``, for the dataset ``name`` of that file."""
+    with opened(path, locking) as file:
+        from ..h5.links import encoded
+
+        yield file[encoded(name)]

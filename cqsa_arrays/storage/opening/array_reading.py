@@ -14,7 +14,7 @@ from ...system.errors import StorageError, as_storage_error
 from ...system.platforms import host
 from ..base.archives import open_data
 from ..base.placement import Indices, PlacementIndex, as_key
-from ..lookup.inspection import Locking, opened
+from ..lookup.inspection import Locking, opened_dataset
 from ..lookup.joining import placements_of
 from ..parts.files import PartFiles
 from ..parts.sources import JoinedSource, PlacedSource
@@ -75,10 +75,9 @@ def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]
         return read_wanted(stored.as_stored, locking, wanted[::-1]).T
     elif stored.kind in HDF5_KINDS:  # not through a map, in which a truncated file would end the process
         from ..h5.indexing import read_indices
-        from ..h5.links import encoded
 
-        with opened(stored.path, locking) as file:
-            elements = read_indices(file[encoded(stored.name)], wanted, stored.dtype)
+        with opened_dataset(stored.path, locking, stored.name) as dataset:
+            elements = read_indices(dataset, wanted, stored.dtype)
     elif stored.kind in zarr_store.KINDS:
         return zarr_store.read_values(stored, tuple(map(as_key, wanted)), is_orthogonal=True)
     else:

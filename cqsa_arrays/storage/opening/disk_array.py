@@ -20,7 +20,7 @@ from ..base.layout import MAX_FILE_RANK, NO_LAYOUT, Layout
 from ..base.placement import Indices
 from ..base.selection import select
 from ..coordinates.stored_labels import StoredLabels, labels_in_file
-from ..lookup.inspection import Locking, input_names, inspect_array, opened
+from ..lookup.inspection import Locking, input_names, inspect_array, opened_dataset
 from ..lookup.joining import check_fit, parts_fit, with_encodings
 from ..metadata.encoding import Encoding, MissingIntegersError
 from ..parts.agreement import PartLabels
@@ -171,10 +171,9 @@ class DiskArray:
         if self.stored.kind in zarr_store.KINDS:
             return zarr_store.read_values(self.stored, key)
         from ..h5.indexing import read_selection
-        from ..h5.links import encoded
 
-        with opened(self.stored.path, self.locking) as file:
-            elements = read_selection(file[encoded(self.stored.name)], key, self.stored.dtype, self.stored.shape)
+        with opened_dataset(self.stored.path, self.locking, self.stored.name) as dataset:
+            elements = read_selection(dataset, key, self.stored.dtype, self.stored.shape)
         return self._decoded(elements)
 
     def _mapped_values(self, key: Any) -> np.ndarray:
