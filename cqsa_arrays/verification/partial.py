@@ -13,11 +13,12 @@ from ..calls.resumable.share import resumed
 from ..durable import Depth, stored_request
 from ..storage import Locking, target_of
 from ..system.errors import ArgumentError
+from .attention_partial import check_saved_attention
 from .changed_inputs import refuse_edited_inputs, with_input_note
+from .finished_rows import check_finished_rows
 from .grid_reports import with_grid
 from .in_memory import NO_LIMIT
 from .tolerance import Report
-from .verifiers import verifier_for
 
 
 def verify_partial(
@@ -62,8 +63,9 @@ def verify_partial(
     # Restore the job's request only to open its inputs. Nothing runs, so it needs neither its GPU nor its budget.
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
     request = replace(request, dry_run=True)
-    verifier = verifier_for(request.reduction)
-    report = verifier.check_unfinished(request, rows=rows, seed=seed, tolerance=tolerance, progress=progress)
+    # The saved states of attention can be checked like finished rows.
+    check = check_saved_attention if request.reduction.kind == "attention" else check_finished_rows
+    report = check(request, rows, seed, tolerance, progress)
     _, records, _ = stored_request(path)
     if report.passed and depth != "full":  # a full check has compared the hashes already
         refuse_edited_inputs(records, request.arrays, f"the job of {path}", written_ns=None)

@@ -12,7 +12,6 @@ from ...engine.schedule import Position, Schedule, Work
 from ...engine.statefile import Version
 from ...planner import Plan, Rates
 from ...planner.durability import MAX_COMMIT_SHARE
-from ...scoring.ranges import Range
 from ...storage import OutputFile
 from ...system.compile_time import compile_time_s
 from ...system.errors import JobStopped
@@ -68,9 +67,6 @@ class LaneCheckpoint:
         self._pairs += work.pairs(self._plan.problem.attention)
         if work.step is not None:
             self._stop.worked = True
-
-    def finished(self, group: int, rows: Range) -> None:
-        """Nothing to do: the journal has recorded the rows."""
 
     def reached(self, position: Position, resident: Resident) -> None:
         """Commit if the interval has passed or the lane has ended. To stop the run, commit and raise JobStopped."""

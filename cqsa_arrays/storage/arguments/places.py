@@ -25,6 +25,7 @@ from ..libraries.backing import backing_arrays
 from ..libraries.blosc_chunks import local_folder
 from ..libraries.host import MappedInput, memory_owner
 from ..libraries.sliced import NETCDF_LOCK, SlicedInput
+from ..lookup.file_state import ZARR_METADATA
 from ..metadata.conventions import joined_variables, library_of
 from ..metadata.dataset_names import name_in_file
 from ..metadata.dataset_storage import storage_kind
@@ -34,7 +35,6 @@ from ..sources.source import Source
 from ..sources.stored_array import StoredArray
 from ..zarr.version import require_zarr_3
 
-_ZARR_METADATA = ("zarr.json", ".zarray")
 _READING_LIBRARIES = frozenset(("dask", "h5netcdf", "h5py", "netCDF4", "tables", "tensorstore", "xarray", "zarr"))
 _FILE_ADDRESS = 1 << 12  # stands for the first byte of a file; an array cannot be at the address 0
 
@@ -257,6 +257,6 @@ def _places_of_stored(stored: StoredArray) -> Iterator[FileRegion]:
 
 
 def _named_place(path: str, name: Any, span: Range | None) -> FileRegion:
-    if os.path.basename(path) in _ZARR_METADATA:
+    if os.path.basename(path) in ZARR_METADATA:
         return FileRegion(os.path.dirname(path))
     return FileRegion(path, name, None if span is None else FileBytes.of_range(span))

@@ -14,6 +14,7 @@ from ...system.errors import CqsaError
 from ...system.wording import Advice, Phrase
 from .. import flat
 from ..base.signatures import is_hdf5
+from ..lookup.file_state import ZARR_METADATA
 from ..lookup.inspection import Locking, opened
 from ..metadata.coordinate_variable import plain_value
 from ..sources.stored_array import Flaw, StoredArray
@@ -85,7 +86,7 @@ def _result_flaw(part: StoredArray, source: str) -> Flaw:
 def _container(path: str) -> str:
     """Return the real path of a file, or of the folder of a Zarr array, or of the Zarr output that has it."""
     real = os.path.realpath(path)
-    if os.path.isfile(real) and os.path.basename(real) not in ("zarr.json", ".zarray"):
+    if os.path.isfile(real) and os.path.basename(real) not in ZARR_METADATA:
         return real
     store = real if os.path.isdir(real) else os.path.dirname(real)
     is_in_output = "inputs" in zarr_store.root_attributes(os.path.dirname(store))
