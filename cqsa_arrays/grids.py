@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from .calls.arguments import MAX_HEAD_DIM, check_choice, named_array, resolve_dtype, shown
+from .calls.arguments import MAX_HEAD_DIM, check_choice, resolve_dtype, shown
 from .calls.options import DEFAULTS
 from .scoring.masking.base import Mask
 from .scoring.masking.grid import GridWindow
@@ -229,7 +229,7 @@ def patches(
     """
     if isinstance(array, Patches):
         raise ArgumentError(ARRAY, "patches", "an array", "Pass the array that they were made of.")
-    array = named_array(array, ARRAY, TOKENS_FIRST, DEFAULTS)
+    array = describe_argument(array, ARRAY).opened(TOKENS_FIRST, DEFAULTS).given
     if not hasattr(array, "shape"):
         array = as_array(array, ARRAY)
     shape = _shape_of_cells(array)

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from .api import attention
-from .calls.arguments import compute_dtype, named_array, resolve_dtype
+from .calls.arguments import compute_dtype, resolve_dtype
 from .calls.options import Options
 from .calls.resumable.control import resume
 from .scoring.ranges import Range
@@ -57,9 +57,7 @@ def check_input(
             array = _normal(tuple(_AXES[axis] for axis in layout), dtype, seed=number)
             given = save(array)
             what = f"{dtype} in layout {layout}"
-            with closing(
-                describe_argument(named_array(given, "array", layout, Options()), "array").tokens(layout)
-            ) as source:
+            with closing(describe_argument(given).opened(layout, Options()).tokens(layout)) as source:
                 _check_source(source, Layout(layout).logical(array), what)
             expected = attention(array, array, array, layout=layout, device="cpu")
             result = np.asarray(attention(given, given, given, layout=layout, device="cpu"))

@@ -28,11 +28,10 @@ from ..storage import (
     check_locking,
     common_dtype,
     converted,
-    describe_argument,
     unconverted,
 )
 from ..storage.base.dtypes import dtype_name
-from ..storage.base.layout import LETTERS, Layout
+from ..storage.base.layout import LETTERS
 from ..storage.boxes.memory import HostBoxes
 from ..storage.grids.source import copyable_patches, patches_in
 from ..storage.kinds.stored import check_local
@@ -69,11 +68,6 @@ DEFAULT_SHARE = 0.5
 # The share of a large budget that threads may use to decode compressed chunks.
 DECODING_SHARE = 1 / 32
 LARGE_BUDGET_BYTES = 1 << 30
-
-
-def named_array(array: Any, argument: str, layout: str | Layout | None, options: Options) -> Any:
-    """Open the dataset if ``array`` is a name such as "file.h5:/q". Return any other ``array`` as it is."""
-    return describe_argument(array, argument).opened(layout, options).given
 
 
 def check_layout(layout: object) -> None:

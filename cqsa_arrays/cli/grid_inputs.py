@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from .. import grids
-from ..calls.arguments import compute_dtype, named_array, resolve_dtype
+from ..calls.arguments import compute_dtype, resolve_dtype
 from ..calls.options import Options
 from ..scoring.masking.base import Mask
-from ..storage import SUPPORTED, DiskArray
+from ..storage import SUPPORTED, DiskArray, describe_argument
 from ..storage.base.layout import TOKENS_FIRST
 from ..storage.grids.geometry import Shape, shape_text
 from ..storage.grids.patches import Patches
@@ -51,7 +51,7 @@ def grid_inputs(arguments: Namespace, options: Options) -> GridInputs:
 
     def open_array(reference: str, name: str) -> DiskArray:
         if reference not in opened:
-            opened[reference] = named_array(reference, name, TOKENS_FIRST, options)
+            opened[reference] = describe_argument(reference, name).opened(TOKENS_FIRST, options).given
         return opened[reference]
 
     dtype = None  # the patches have the type of the arithmetic, even if the output has 16 bits

@@ -10,7 +10,6 @@ import pytest
 from support.cases.input_formats import INPUTS
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.arguments import named_array
 from cqsa_arrays.calls.missing_values import is_finite
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import converted, describe_argument
@@ -49,7 +48,7 @@ def folder(tmp_path, monkeypatch):
 
 
 def opened(given, argument="bias"):
-    return closing(describe_argument(named_array(given, argument, None, cqsa.Options()), argument).tokens())
+    return closing(describe_argument(given, argument).opened(None, cqsa.Options()).tokens())
 
 
 def read_keys(source, keys):
