@@ -21,13 +21,13 @@ from ..storage.opening.named import with_unwanted_matches_marked
 from ..storage.sources.stored_array import JOINED
 from ..system.earlier_releases import Quirks, misread_job_error
 from ..system.errors import ArgumentError
+from .checks.misread_values import misread_values
+from .checks.unapplied_types import check_stored_values
 from .large_integers import refuse_rounded_points
-from .misread_values import misread_values
 from .parts import takes_call_layout
 from .passes import check_call
 from .prepare import checked_request
 from .request import Request, describe_arguments, unfinished_call
-from .unapplied_types import check_stored_values
 
 RecordedArrays = Mapping[str, DiskArray | Patches]
 

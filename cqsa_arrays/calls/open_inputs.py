@@ -29,6 +29,9 @@ from ..storage.kinds.memory import memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
+from .checks.query_columns import refuse_result_as_column
+from .checks.shapes import check_shapes
+from .checks.table_labels import check_table_labels
 from .earlier_masks import adopt_mask, column_as_begun, condition_of_earlier_call
 from .field_advice import refuse_field
 from .grids import (
@@ -41,10 +44,7 @@ from .grids import (
 )
 from .large_integers import with_exact_distances
 from .parts import takes_call_layout
-from .query_columns import refuse_result_as_column
 from .request import Pending, Request, Scoring, earlier_job
-from .shapes import check_shapes
-from .table_labels import check_table_labels
 from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.

@@ -34,7 +34,7 @@ from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.units import counted
 from ..system.wording import joined_words, type_phrase
 from .arguments import FLOATS, resolve_dtype
-from .untraced_inputs import refusing_untraced_inputs
+from .checks.untraced_inputs import refusing_untraced_inputs
 
 # Short sequences are copied to an array on disk in blocks of this size, because a block adds only a little to each of
 # the chunks that it meets. Plans count at least three threads, of which the copy needs only one.

@@ -26,15 +26,16 @@ from ..system.gpu_scope import gpu_scope
 from ..system.units import counted
 from ..system.wording import Choice, Named
 from . import arguments
+from .checks.distance_units import with_checked_units
+from .checks.misread_values import refuse_misread_values
+from .checks.shapes import order_advice, query_order_advice
 from .chunk_advice import with_chunk_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .destinations import checked_outputs, describe_result
 from .disk_space import limit_caches
-from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
 from .large_reads import plan_with_large_reads, with_reads
-from .misread_values import refuse_misread_values
 from .netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
 from .open_inputs import open_inputs
 from .options import DEFAULTS
@@ -44,7 +45,6 @@ from .placement import Placement, place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
 from .request import Pass, Request, earlier_job, is_begun, unfinished_job
-from .shapes import order_advice, query_order_advice
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has this many heads.

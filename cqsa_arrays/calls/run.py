@@ -41,11 +41,12 @@ from .batches import merged_batches
 from .calibration import learn
 from .call_cache import detached, remember, run_cached
 from .call_key import CallDescription, describe_call
+from .checks.input_files import protect_input_files
+from .checks.integer_vectors import check_integer_vectors
+from .checks.likely_mistakes import check_likely_mistakes
+from .checks.result_labels import check_result_labels
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .grids import has_patches
-from .input_files import protect_input_files
-from .integer_vectors import check_integer_vectors
-from .likely_mistakes import check_likely_mistakes
 from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import array_of, copy_result, disk_targets, given_arrays
@@ -55,7 +56,6 @@ from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, copy_lazy_grids, prepared, wait_for_inputs
 from .request import Job, Pass, Request
-from .result_labels import check_result_labels
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping

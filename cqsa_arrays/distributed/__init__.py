@@ -10,7 +10,7 @@ from dataclasses import replace
 from inspect import signature
 from typing import TYPE_CHECKING, Any
 
-from ..calls.distance_units import with_checked_units
+from ..calls.checks.distance_units import with_checked_units
 from ..calls.options import Options
 from ..calls.request import Request, describe_arguments
 from ..calls.resumable.control import returned

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 
-from ..calls.likely_mistakes import check_likely_mistakes
+from ..calls.checks.likely_mistakes import check_likely_mistakes
 from ..calls.passes import check_call
 from ..calls.prepare import checked_request
 from ..calls.request import Pass, Request

@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from ..calls.input_files import protect_places
+from ..calls.checks.input_files import protect_places
+from ..calls.checks.untraced_inputs import refusing_untraced_inputs
 from ..calls.masks import with_arrays
 from ..calls.open_inputs import with_matched_parameters
 from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
-from ..calls.untraced_inputs import refusing_untraced_inputs
 from ..scoring.masking.condition import Condition
 from ..storage import Argument, describe_argument
 from ..storage.arguments.places import FileRegion, places_behind

@@ -13,13 +13,13 @@ import numpy as np
 
 from .. import api
 from ..calls.batches import merged_batches
+from ..calls.checks.result_labels import check_result_labels
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.large_integers import centred, has_large_integers
 from ..calls.options import Options, option_advice, torch_advice
 from ..calls.passes import planned_passes
 from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
-from ..calls.result_labels import check_result_labels
 from ..calls.run import run_call
 from ..engine import Inputs
 from ..planner.kernel import NUMBA

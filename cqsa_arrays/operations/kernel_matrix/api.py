@@ -11,14 +11,14 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from ...calls.bandwidth_order import check_bandwidth_order
+from ...calls.checks.bandwidth_order import check_bandwidth_order
+from ...calls.checks.unapplied_types import check_stored_values, check_vector_values
 from ...calls.grids import patches_refusal
 from ...calls.missing_values import filled_inputs, missing_places
 from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request, describe_arguments
-from ...calls.unapplied_types import check_stored_values, check_vector_values
 from ...scoring.scores.score import Distance
 from ...storage.arguments.changes import ChangeWatch
 from ...storage.arguments.pairing import Axis

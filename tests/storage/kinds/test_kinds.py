@@ -22,7 +22,7 @@ TYPE_TESTS = {
 }  # fmt: skip
 EXCEPTIONS = {
     "calls/field_advice.py": "Its advice is code, in the words of each library.",
-    "calls/misread_values.py": "It says what an earlier release did with the arrays of pandas.",
+    "calls/checks/misread_values.py": "It says what an earlier release did with the arrays of pandas.",
     "distributed/__init__.py": "A cluster returns arrays of Dask for arrays of Dask.",
     "distributed/copies.py": "It writes the arrays of Dask and xarray with their own libraries.",
     "operations/layers/held_values.py": "It hashes whatever a function holds, which is no argument.",

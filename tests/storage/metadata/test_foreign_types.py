@@ -21,7 +21,7 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.calls import unapplied_types
+from cqsa_arrays.calls.checks import unapplied_types
 from cqsa_arrays.storage.libraries.sliced import read_slice
 
 RNG = np.random.default_rng(0)

@@ -14,7 +14,7 @@ import zarr
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.calls.misread_values import misread_values
+from cqsa_arrays.calls.checks.misread_values import misread_values
 from cqsa_arrays.distributed import attend
 from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.system.earlier_releases import Quirks

@@ -11,14 +11,14 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
-from ..engine import Inputs
-from ..storage import Argument, DiskArray, TokenSource, dataset_in
-from ..storage.base.layout import NO_LAYOUT
-from ..storage.libraries.sliced import is_frame
-from ..storage.metadata.encoding import Fill, was_data_before_0_11
-from ..storage.sources.box_source import DecodedBoxes
-from ..system.earlier_releases import Quirks, misread_job_error
-from .request import Request, unfinished_call
+from ...engine import Inputs
+from ...storage import Argument, DiskArray, TokenSource, dataset_in
+from ...storage.base.layout import NO_LAYOUT
+from ...storage.libraries.sliced import is_frame
+from ...storage.metadata.encoding import Fill, was_data_before_0_11
+from ...storage.sources.box_source import DecodedBoxes
+from ...system.earlier_releases import Quirks, misread_job_error
+from ..request import Request, unfinished_call
 
 
 def refuse_misread_values(request: Request, inputs: Inputs) -> None:

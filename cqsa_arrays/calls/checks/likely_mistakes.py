@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ..masks import refuse_missing_batch
+from ..request import Pass, Request
 from .bandwidth_order import check_bandwidth_order
-from .masks import refuse_missing_batch
 from .query_columns import refuse_query_columns
-from .request import Pass, Request
 from .unapplied_types import check_stored_values
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..scoring.recipes import recipe_of
-from ..scoring.scores.score import Distance
-from ..storage import TokenSource, describe_argument, unconverted
-from ..storage.arguments.parameter_labels import with_file_labels
-from ..storage.coordinates.labels import has_same_labels
-from ..system.errors import ArgumentError
-from .request import Request
+from ...scoring.recipes import recipe_of
+from ...scoring.scores.score import Distance
+from ...storage import TokenSource, describe_argument, unconverted
+from ...storage.arguments.parameter_labels import with_file_labels
+from ...storage.coordinates.labels import has_same_labels
+from ...system.errors import ArgumentError
+from ..request import Request
 
 
 def check_bandwidth_order(call: Request, keys: TokenSource, query_name: str = "q", key_name: str = "k") -> None:

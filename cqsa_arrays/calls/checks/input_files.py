@@ -11,16 +11,16 @@ from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
 from typing import NoReturn
 
-from ..planner.reduction import Reduction
-from ..storage import check_target
-from ..storage.arguments.file_contents import first_other_array
-from ..storage.arguments.places import FileRegion, places_of_source
-from ..storage.info import output_attributes
-from ..storage.metadata.creator import is_own_creator
-from ..storage.writing.partfile import refuse_inputs
-from ..system.errors import ArgumentError, StorageError
-from .origins import input_paths
-from .request import Pass, Request, unfinished_call
+from ...planner.reduction import Reduction
+from ...storage import check_target
+from ...storage.arguments.file_contents import first_other_array
+from ...storage.arguments.places import FileRegion, places_of_source
+from ...storage.info import output_attributes
+from ...storage.metadata.creator import is_own_creator
+from ...storage.writing.partfile import refuse_inputs
+from ...system.errors import ArgumentError, StorageError
+from ..origins import input_paths
+from ..request import Pass, Request, unfinished_call
 from .untraced_inputs import refusing_untraced_inputs
 
 

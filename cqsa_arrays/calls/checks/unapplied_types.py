@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
-from ..planner import MASKS
-from ..storage import Argument, describe_argument, unconverted
-from ..storage.arguments.meanings import refuse_missing_entries
-from ..storage.sources.flags import refuse_added_booleans, refuse_lost_sign
-from ..system.errors import ArgumentError
-from .request import Pass
+from ...planner import MASKS
+from ...storage import Argument, describe_argument, unconverted
+from ...storage.arguments.meanings import refuse_missing_entries
+from ...storage.sources.flags import refuse_added_booleans, refuse_lost_sign
+from ...system.errors import ArgumentError
+from ..request import Pass
 
 
 def check_stored_values(checked: Pass, shown_names: Mapping[str, str] | None = None) -> None:

@@ -6,18 +6,18 @@ import logging
 import os
 from typing import Any
 
-from ..scoring.expressions.formula import SQUARE
-from ..scoring.expressions.tracing import collected_constants, trace
-from ..scoring.expressions.tree import nodes_of, variables_of
-from ..scoring.scores.score import Distance
-from ..storage import Argument, describe_argument
-from ..storage.metadata.quantities import check_units, is_other_multiple, is_ratio
-from ..storage.metadata.unit_names import split_origin
-from ..storage.parts.bounds import with_unit_of_bounds
-from ..system.earlier_releases import misread_job_error
-from ..system.errors import ArgumentError
-from .advice import refuse_uncalled
-from .request import Request, earlier_job
+from ...scoring.expressions.formula import SQUARE
+from ...scoring.expressions.tracing import collected_constants, trace
+from ...scoring.expressions.tree import nodes_of, variables_of
+from ...scoring.scores.score import Distance
+from ...storage import Argument, describe_argument
+from ...storage.metadata.quantities import check_units, is_other_multiple, is_ratio
+from ...storage.metadata.unit_names import split_origin
+from ...storage.parts.bounds import with_unit_of_bounds
+from ...system.earlier_releases import misread_job_error
+from ...system.errors import ArgumentError
+from ..advice import refuse_uncalled
+from ..request import Request, earlier_job
 
 logger = logging.getLogger("cqsa_arrays")
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..engine import Inputs
-from ..storage import LAYOUTS, Layout, Shape4
-from ..system.errors import ArgumentError
-from ..system.units import counted
-from ..system.wording import Choice, Phrase, joined_words
-from .advice import has_swapaxes, indexable, shape_advice, shared_axis_advice, transposing_hint
-from .field_advice import field_advice
-from .request import Request
+from ...engine import Inputs
+from ...storage import LAYOUTS, Layout, Shape4
+from ...system.errors import ArgumentError
+from ...system.units import counted
+from ...system.wording import Choice, Phrase, joined_words
+from ..advice import has_swapaxes, indexable, shape_advice, shared_axis_advice, transposing_hint
+from ..field_advice import field_advice
+from ..request import Request
 
 BATCH, HEADS, TOKENS, DIM = range(4)
 # (input, reference, axes): on these axes, the input's lengths must match those of the reference.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ..scoring.expressions.tree import Node, walk
-from ..storage.arguments.matching import compare_parameters
-from ..storage.arguments.parameter_labels import Parameter
-from .request import Request
+from ...scoring.expressions.tree import Node, walk
+from ...storage.arguments.matching import compare_parameters
+from ...storage.arguments.parameter_labels import Parameter
+from ..request import Request
 
 _PARTNERS = {"batch": "qb", "head": "qh", "query": "qn", "key": "kn"}
 

@@ -46,7 +46,7 @@ def checked_keys(monkeypatch, runs):
             counts[self.innermost.dtype.name] += elements.size
             return elements
 
-    monkeypatch.setattr("cqsa_arrays.calls.integer_vectors.KeyVectors", Counted)
+    monkeypatch.setattr("cqsa_arrays.calls.checks.integer_vectors.KeyVectors", Counted)
     return counts
 
 
@@ -231,7 +231,7 @@ def test_the_heads_of_a_chunk_are_checked_together(monkeypatch, runs):
             boxes.append(box)
             return super().read_box(*box)
 
-    monkeypatch.setattr("cqsa_arrays.calls.integer_vectors.KeyVectors", Listed)
+    monkeypatch.setattr("cqsa_arrays.calls.checks.integer_vectors.KeyVectors", Listed)
     call(mask="flags.h5:/x")
     assert {(len(entries), len(heads)) for entries, heads, _ in boxes} == {(2, 2)}
     assert sum(len(keys) for *_, keys in boxes) == KEYS

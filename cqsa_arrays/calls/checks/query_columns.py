@@ -9,15 +9,15 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from ..planner import MASKS
-from ..scoring.masking.condition import Condition
-from ..scoring.masking.intervals import Full
-from ..storage import Argument, TokenSource, describe_argument
-from ..storage.grids.source import patches_in
-from ..storage.sources.inputs import Inputs
-from ..system.errors import ArgumentError
-from .masks import checked_mask
-from .request import Pass, Pending, Request, is_new
+from ...planner import MASKS
+from ...scoring.masking.condition import Condition
+from ...scoring.masking.intervals import Full
+from ...storage import Argument, TokenSource, describe_argument
+from ...storage.grids.source import patches_in
+from ...storage.sources.inputs import Inputs
+from ...system.errors import ArgumentError
+from ..masks import checked_mask
+from ..request import Pass, Pending, Request, is_new
 
 # Results that change if a number is added to all scores of a query. Weights do not.
 _SCORE_RESULTS = frozenset(("lse", "m", "scores"))

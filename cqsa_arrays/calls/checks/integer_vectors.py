@@ -9,19 +9,19 @@ from itertools import product
 
 import numpy as np
 
-from ..planner.groups import ROWS
-from ..scoring.masking.base import Mask
-from ..scoring.ranges import Range
-from ..storage import TokenSource, describe_argument
-from ..storage.grids.source import patches_in
-from ..storage.libraries.key_vectors import KeyVectors, VectorChunks, has_key_pieces
-from ..storage.libraries.sliced import SlicedInput
-from ..storage.sources.converted import as_booleans, as_given
-from ..storage.sources.inputs import PAIRS
-from ..storage.writing.partfile import is_taken
-from ..system.errors import ArgumentError
-from .prepare import copy_lazy_grids, wait_for_inputs
-from .request import Job, Request, is_new
+from ...planner.groups import ROWS
+from ...scoring.masking.base import Mask
+from ...scoring.ranges import Range
+from ...storage import TokenSource, describe_argument
+from ...storage.grids.source import patches_in
+from ...storage.libraries.key_vectors import KeyVectors, VectorChunks, has_key_pieces
+from ...storage.libraries.sliced import SlicedInput
+from ...storage.sources.converted import as_booleans, as_given
+from ...storage.sources.inputs import PAIRS
+from ...storage.writing.partfile import is_taken
+from ...system.errors import ArgumentError
+from ..prepare import copy_lazy_grids, wait_for_inputs
+from ..request import Job, Request, is_new
 
 # A piece takes at most this share of the budget, because it is copied while it is decoded and checked.
 PIECE_SHARE = 1 / 8

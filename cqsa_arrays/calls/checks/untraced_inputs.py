@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ..system.errors import ArgumentError
-from ..system.library_internals import noting_lost_attributes
+from ...system.errors import ArgumentError
+from ...system.library_internals import noting_lost_attributes
 
 
 @contextmanager

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ..planner.protocols import Reshaping
-from ..storage import Output
-from ..storage.arguments.pairing import Axis, axes_of, check_axes
-from .grids import AxisOrigin, axis_origins
-from .request import Pass
+from ...planner.protocols import Reshaping
+from ...storage import Output
+from ...storage.arguments.pairing import Axis, axes_of, check_axes
+from ..grids import AxisOrigin, axis_origins
+from ..request import Pass
 
 
 def check_result_labels(passes: Sequence[Pass], arrays: Mapping[str, Any], argument: str) -> None:
