@@ -8,8 +8,12 @@ import pandas as pd
 import pytest
 import xarray as xr
 from support.cases.roles_and_kinds import LABELS, ROLES, in_file
+from support.ray_stand_in import Ray
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.run import work_on
+from cqsa_arrays.distributed import run
+from cqsa_arrays.durable import Share
 from cqsa_arrays.storage import LazyArray
 from cqsa_arrays.storage.kinds import describe
 from cqsa_arrays.storage.kinds.argument import Argument
@@ -67,7 +71,8 @@ def test_a_subclass_of_data_array_is_matched_by_its_labels():
 class Ledger:
     """An array of a made-up library. It has neither slices nor memory to share, and keeps its numbers doubled."""
 
-    def __init__(self, values, row_names=None):
+    def __init__(self, values, row_names=None, file=None):
+        self.file = file
         self.shape = values.shape
         self.dtype = values.dtype
         self.row_names = row_names
@@ -95,6 +100,9 @@ class LedgerKind(Argument):
     def indexes(self):
         return [] if self.given.row_names is None else [pd.Index(self.given.row_names), None]
 
+    def shared_name(self):
+        return self.given.file
+
     def _open_tokens(self, layout):
         return self._sliced.tokens(layout)
 
@@ -115,19 +123,37 @@ def register(monkeypatch):
     monkeypatch.setattr(describe, "_KIND_BY_TYPE", {})
 
 
-def first_result(role, array):
+def local(operation, *arguments, **keywords):
+    return operation(*arguments, **keywords)
+
+
+def resumed(operation, *arguments, **keywords):
+    keywords |= {"out": "job.h5", "options": cqsa.Options(durable=True, lanes=2)}
+    work_on(operation.request(*arguments, **keywords), Share(most_lanes=1, finishes=False))
+    assert not cqsa.status("job.h5").finished
+    return operation(*arguments, **keywords)
+
+
+def cluster(operation, *arguments, **keywords):
+    return run(Ray(), operation, *arguments, **keywords, out="cluster.h5", memory="1GiB", lanes=2)
+
+
+def first_result(role, array, route=local):
     operation, arguments, keywords = role.call(array, in_file)
-    result = operation(*arguments, **keywords)
+    result = route(operation, *arguments, **keywords)
     return result[0] if isinstance(result, tuple) else result
 
 
+@pytest.mark.parametrize("route", [local, resumed, cluster])
 @pytest.mark.parametrize("name", ROLES)
-def test_a_new_kind_works_in_every_role(name, monkeypatch):
+def test_a_new_kind_works_in_every_role(name, route, monkeypatch):
     role = ROLES[name]
+    np.save("ledger.npy", role.values)
+    ledger = Ledger(role.values, file="ledger.npy")
     with pytest.raises(cqsa.ArgumentError):
-        first_result(role, Ledger(role.values))
+        first_result(role, ledger, route)
     register(monkeypatch)
-    np.testing.assert_allclose(first_result(role, Ledger(role.values)), role.expected, atol=1e-12)
+    np.testing.assert_allclose(first_result(role, ledger, route), role.expected, atol=1e-12)
 
 
 def test_the_labels_of_a_new_kind_are_compared(monkeypatch):
