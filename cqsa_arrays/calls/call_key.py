@@ -22,7 +22,7 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, GivenArray, causal_offsets
 from ..scoring.masking.intervals import Causal, Full, Window
 from ..scoring.scores.score import Distance
-from ..storage import SUPPORTED, Argument, Layout, as_array
+from ..storage import SUPPORTED, Argument, Layout, as_array, describe_argument
 from ..storage.kinds.memory import is_plain
 from ..storage.libraries.host import base_memmap, is_mapped
 from ..system.addresses import address_of, address_range, ranges_overlap
@@ -149,7 +149,7 @@ def describe_call(request: Request) -> CallDescription | None:
             mask_key = id(mask)
             identified += (mask,)
     elif mask is not None:
-        arguments = {**arguments, **describe_arguments(mask1=mask)}
+        arguments = {**arguments, "mask1": describe_argument(mask, "mask")}
 
     described = _described_arrays(request, arguments)
     if described is None:

@@ -13,6 +13,7 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, GivenArray
 from ..scoring.recipes import nested_operands, recipe_of
 from ..storage import Argument, dataset, describe_argument
+from ..storage.kinds.memory import is_plain
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
@@ -30,13 +31,15 @@ def takes_call_layout(spec: Input) -> bool:
 
 def with_parts_opened(request: Request) -> Request:
     """Return ``request`` with a DiskArray for each pattern and virtual dataset. Raises as ``dataset``."""
-    return _with_pairs_opened(_with_inputs_opened(request))
+    if not all(array.is_plain or array.is_matched for array in request.arguments.values()):
+        request = _with_bias_opened(_with_inputs_opened(request))
+    if request.mask is not None and not is_plain(request.mask):
+        request = _with_mask_opened(request)
+    return request
 
 
 def _with_inputs_opened(request: Request) -> Request:
     """Do that for the inputs that the reduction lists."""
-    if all(array.is_plain or array.is_matched for array in request.arguments.values()):
-        return request
     arrays: dict[str, Any] = {}
     row_arrays = []
     opened: dict[object, Any] = {}  # q, k and v are often the same
@@ -66,18 +69,19 @@ def _with_inputs_opened(request: Request) -> Request:
     return request.with_arrays(arrays) if arrays else request
 
 
-def _with_pairs_opened(request: Request) -> Request:
-    """Open the patterns of the bias and the mask."""
-    if not request.has_mask_or_bias or "k" not in request.arguments:  # the bias of a layer belongs to no keys
-        return request
+def _with_bias_opened(request: Request) -> Request:
     bias = request.argument("bias")
-    if _is_joined(bias):
-        request = request.with_arrays({"bias": _opened(bias, None, request)})
+    if "k" not in request.arguments or not _is_joined(bias):  # the bias of a layer belongs to no keys
+        return request
+    return request.with_arrays({"bias": _opened(bias, None, request)})
+
+
+def _with_mask_opened(request: Request) -> Request:
     mask = request.mask
     arrays = [] if isinstance(mask, Mask) else [mask]
     if isinstance(mask, Condition):
         arrays = [part.array for part in mask.arrays if isinstance(part, GivenArray)]
-    if not any(map(_is_joined, map(describe_argument, arrays))):
+    if not any(_is_joined(describe_argument(array)) for array in arrays if not is_plain(array)):
         return request
 
     def opened(array: Any) -> Any:

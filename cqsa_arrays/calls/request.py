@@ -142,13 +142,19 @@ class Request:
     state: CallState = NO_STATE
 
     def __post_init__(self) -> None:
-        bias = self.arguments["bias"].given if "bias" in self.arguments else None
+        if "bias" not in self.arguments:
+            return
+        bias = self.arguments["bias"].given
         if isinstance(bias, DistanceBias):
             self.distance_bias = bias
-            self.arguments = self._arguments_with({"bias": None})
+            array = None
         elif isinstance(bias, BiasSum):
             self.distance_bias = bias.by_distance
-            self.arguments = self._arguments_with({"bias": bias.array})
+            array = bias.array
+        else:
+            return
+        others = {name: argument for name, argument in self.arguments.items() if name != "bias"}
+        self.arguments = others | describe_arguments(bias=array)
 
     def with_state(self, **changes: Any) -> Request:
         """Return the request with these fields of its ``state``."""
@@ -172,11 +178,9 @@ class Request:
 
     def with_arrays(self, arrays: Mapping[str, Any]) -> Request:
         """Return the request with these arrays or records as inputs. None removes one."""
-        return replace(self, arguments=self._arguments_with(arrays))
-
-    def _arguments_with(self, arrays: Mapping[str, Any]) -> dict[str, Argument]:
         arguments = describe_arguments(**{**self.arguments, **arrays})
-        return {name: arguments[name] for name in sorted(arguments, key=lambda name: _RANKS.get(name, 0))}
+        names = sorted(arguments, key=lambda name: _RANKS.get(name, 0))
+        return replace(self, arguments={name: arguments[name] for name in names})
 
     @property
     def has_gpu_argument(self) -> bool:
