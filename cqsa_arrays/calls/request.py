@@ -207,7 +207,8 @@ class Request:
         if self.options.locking is not None:
             return self.options.locking
         for name, argument in self.arguments.items():
-            if name not in PAIRS and argument.locking is not None:
+            is_earlier_result = argument.is_matched  # its temporary file is never locked
+            if name not in PAIRS and not is_earlier_result and argument.locking is not None:
                 return argument.locking
         return None
 

@@ -208,3 +208,12 @@ def test_an_unfinished_job_remembers(inputs, capsys, said_by):
         with locked(Path("out.h5")):
             assert was_finished("out.h5", fact)  # as a process asks that others have overtaken
         assert run_command(capsys, "verify", "out.h5").code == 0
+
+
+@pytest.mark.parametrize(("operation", "input_count"), [(cqsa.column_sums, 2), (cqsa.attention_backward, 4)])
+def test_unlocked_files_of_earlier_passes_do_not_unlock_the_inputs(operation, input_count, tmp_path):
+    with h5py.File(tmp_path / "in.h5", "w") as file:
+        file["x"] = X
+    operation(*[f"{tmp_path}/in.h5:/x"] * input_count, out=tmp_path / "out.h5", device="cpu", options=Options(lanes=2))
+    with locked(tmp_path / "in.h5"), pytest.raises(StorageError, match="cannot be locked"):
+        cqsa.verify(tmp_path / "out.h5")
