@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import zip_longest
 
 import numpy as np
 
@@ -330,7 +329,8 @@ def _open_pairs(
     elif request.mask is not None:
         resolved = condition_of_earlier_call(request, resolved, inputs)
     if mask_parts or MASKS[0] in request.arguments:  # list the mask's arrays among the inputs of the request
-        request = request.with_arrays(dict(zip_longest(MASKS, (part.array for part in mask_parts))))
+        mask_arrays = dict(zip(MASKS, (part.array for part in mask_parts), strict=False))
+        request = request.with_arrays(dict.fromkeys(MASKS) | mask_arrays)  # None removes those of an earlier check
     return request, inputs, resolved
 
 

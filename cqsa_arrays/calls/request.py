@@ -93,7 +93,7 @@ class Scoring(NamedTuple):
         return cls(attention, "bias" in inputs.named, math.prod(inputs.k.shape))
 
 
-# Errors name the first argument at fault, so all requests list theirs in one order. Other inputs come before the bias.
+# Errors name the first argument at fault, so new arguments take their place in this order. Any other name has 0.
 _RANKS = {"q": -3, "k": -2, "v": -1} | {name: number for number, name in enumerate(PAIRS, 1)}
 
 
@@ -173,7 +173,7 @@ class Request:
 
     @property
     def arrays(self) -> dict[str, Any]:
-        """The arguments as they were given."""
+        """The arguments as they were given, without what matching has found out."""
         return {name: argument.given for name, argument in self.arguments.items()}
 
     def with_arrays(self, arrays: Mapping[str, Any]) -> Request:

@@ -59,7 +59,7 @@ def test_any_transposed_attention(seed):
     (q, k, _), bias = case.arrays, case.arguments["bias"]
     with prepared(attention_request(q=q, k=k, v=k, **case.arguments)) as job:
         stored = json.loads(json.dumps(job.plan.problem.attention.transposed().to_dict()))
-        arrays = tuple(np.atleast_2d(array).mT for array in job.request.mask_arrays)
+        arrays = tuple(np.atleast_2d(array).mT for name, array in job.request.arrays.items() if name in MASKS)
     bias = np.atleast_2d(bias).mT if isinstance(bias, np.ndarray) else None
     case.arrays, case.scores, case.shown = [k, q, q], case.scores.mT, case.shown.mT
     request = attention_request(q=k, k=q, v=q, attention=Attention.from_dict(stored), bias=bias)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -23,7 +22,7 @@ def check_stored_values(checked: Pass, shown_names: Mapping[str, str] | None = N
         array = checked.request.argument(name).cells
         if array.given is None or array.is_plain:
             continue
-        shown = replace(array, role=shown_names[name]) if shown_names else array
+        shown = describe_argument(array, shown_names[name]) if shown_names else array
         _refuse_doubtful_elements(shown)
         if name in MASKS:
             continue

@@ -20,6 +20,7 @@ from ...calls.passes import check_call
 from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request, describe_arguments
 from ...scoring.scores.score import Distance
+from ...storage import describe_argument
 from ...storage.arguments.changes import ChangeWatch
 from ...storage.arguments.pairing import Axis
 from ...storage.libraries.recomputation import watching_recomputation
@@ -256,7 +257,7 @@ def matrix_of(request: Request) -> KernelMatrix:
     """Return the matrix of the points q and k. Without k, it is that of q with itself."""
     is_square = "k" not in request.arguments
     if is_square:
-        request = request.with_arrays({"k": request.argument("q").given})
+        request = request.with_arrays({"k": request.argument("q")})
     request = replace(request, reduction=LogSumExp())
     with watching_recomputation(), ExitStack() as stack:
         checked = _checked_points(request, stack)
@@ -274,7 +275,7 @@ def matrix_of(request: Request) -> KernelMatrix:
 
 def _points(request: Request, name: str) -> Any:
     """Return the array that q or k is or names. Errors call it x or y."""
-    return replace(request.argument(name), role=_NAMES[name]).opened(None, request.options).given
+    return describe_argument(request.argument(name), _NAMES[name]).opened(None, request.options).given
 
 
 def _with_own_name(error: ArgumentError) -> ArgumentError:

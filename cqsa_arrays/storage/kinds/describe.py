@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from dataclasses import replace
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -16,13 +17,13 @@ from .stored import Name, OpenedArray
 
 
 class Patched(MadeSource):
-    """The result of ``cqsa.patches``. Its class lies above this module, because it describes its own array."""
+    """The result of ``cqsa.patches``. Its class imports this module, so it is known by its method."""
 
     is_patches = True
 
     @staticmethod
     def accepts(given: Any) -> bool:
-        return MadeSource.accepts(given) and hasattr(given, "geometry")
+        return MadeSource.accepts(given) and hasattr(type(given), "open_cells")
 
     @property
     def cells(self) -> Argument:
@@ -54,7 +55,7 @@ _KIND_BY_TYPE: WeakKeyDictionary[type, type[Argument]] = WeakKeyDictionary()
 def describe_argument(given: Any, role: str = "array") -> Argument:
     """Return the record of whatever the user has ``given`` for the argument ``role``. Reads and checks nothing.
 
-    A record is returned as it is.
+    A record keeps all but its role.
 
     >>> describe_argument([0, 0, 1], "query_ids").values()
     array([0, 0, 1])
@@ -63,7 +64,8 @@ def describe_argument(given: Any, role: str = "array") -> Argument:
     if given_type is np.ndarray:
         return Argument(given, role)
     if issubclass(given_type, Argument):
-        return cast("Argument", given)
+        record: Argument = given
+        return record if record.role == role else replace(record, role=role)
     kind = _KIND_BY_TYPE.get(given_type)
     if kind is None:
         kind = next((kind for kind in KINDS if kind.accepts(given)), Argument)
