@@ -25,12 +25,12 @@ from ..storage.coordinates.stored_labels import LEVELS
 from ..storage.kinds.labelled import pandas_index
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, dask_array_in, with_kept_locks
 from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
-from ..storage.lookup.file_state import ZARR_METADATA, state_at
+from ..storage.lookup.file_state import state_at
 from ..storage.metadata.conventions import library_of
 from ..storage.metadata.coordinate_variable import TEXT, Variable, omitted_on_error
 from ..storage.metadata.encoding import marks_for_copy
 from ..storage.writing.creation import no_room_error
-from ..storage.zarr.store import metadata_file
+from ..storage.zarr.store import ZARR_METADATA, metadata_file
 from ..system.disks import rename_folder, require_free_space
 from ..system.errors import ArgumentError, StorageError, as_storage_error
 from ..system.library_internals import dask_has_same_tasks

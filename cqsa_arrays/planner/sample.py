@@ -71,6 +71,11 @@ class HeadChoice:
         """Return the choice of all heads of any array with that many batch entries."""
         return cls(range(batch_count), (0,), 1)
 
+    @classmethod
+    def of_query_heads(cls, batch: Sequence[int], heads: Sequence[int], head_count: int) -> HeadChoice:
+        """Return the choice of single query ``heads``: each counts as if it had a key head of its own."""
+        return cls(batch, heads, head_count)
+
     def heads(self, head_count: int) -> list[int]:
         """Return the chosen heads of an array that has ``head_count``."""
         size = head_count // self.key_head_count

@@ -205,7 +205,8 @@ def _reference_at(sampler: LaneSampler, place: Place, rows: np.ndarray, progress
     problem = sampler.job.plan.problem
     inputs = _inputs_of(sampler)
     batch, heads = place.group.batch, place.group.query_heads
-    choice = HeadChoice(range(batch.start, batch.stop), range(heads.start, heads.stop), inputs.q.shape[1])
+    head_count = inputs.q.shape[1]
+    choice = HeadChoice.of_query_heads(range(batch.start, batch.stop), range(heads.start, heads.stop), head_count)
     job_used_numba = NUMBA in sampler.saved.fact.arithmetic.split()
     takes_long = len(rows) * _keys_seen(place) >= LONG_PAIRS
     with closing(ShareBar("verify", progress and takes_long)) as bar:

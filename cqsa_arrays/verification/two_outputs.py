@@ -234,12 +234,12 @@ def _unchecked_rows(pair: OutputPair, differences: Differences, max_tokens: int,
 
 
 def _check_both(
-    result: StoredCall, reference: StoredCall, rows: RowChoice, differing: int, seed: int
+    result: StoredCall, reference: StoredCall, rows: RowChoice, differing_count: int, seed: int
 ) -> dict[str, ErrorReport | OutputsReport]:
     """Check both files against float64, and return the reports by path.
 
     Both are held to the same call: that of ``reference``, or that of ``result`` if only its inputs are found. The
-    ``rows`` are a random sample, and that many ``differing`` tokens.
+    ``rows`` are a random sample, and ``differing_count`` tokens that differ.
     """
     try:
         shared_call = opened_inputs(reference.path, reference.locking)
@@ -254,7 +254,7 @@ def _check_both(
             computation = replace(shared, reduction=reduction, device=call.device, by_numba=call.by_numba)
             outputs, arrays = call.outputs(computation, stack)
             report = check_sample(computation, outputs, rows, seed=seed, arrays=arrays)
-            if isinstance(report, ErrorReport) and differing > _FEW_TOKENS:
+            if isinstance(report, ErrorReport) and differing_count > _FEW_TOKENS:
                 # These rows were chosen for their errors, so that of all together may be as large as that of one.
                 report = replace(report, inherent=DEVIATIONS * report.inherent)
             checks[call.path] = report

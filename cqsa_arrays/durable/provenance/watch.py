@@ -14,9 +14,10 @@ from ...planner import Plan
 from ...storage import Locking, dataset_in, is_cheaper_to_sample, place_of
 from ...storage.integrity.byte_samples import own_bytes
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
-from ...storage.lookup.file_state import ZARR_METADATA, Change, FileState, with_samples
+from ...storage.lookup.file_state import Change, FileState, with_samples
 from ...storage.lookup.file_times import FileTime, file_times, folder_or_file, modified_files, restoring_command
 from ...storage.sources.source import Source
+from ...storage.zarr.store import ZARR_METADATA
 from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.units import counted
 from ...system.wording import Call, Choice, Phrase

@@ -36,7 +36,7 @@ def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, del
     inputs = sample.inputs
     forward = reference_rows(
         inputs.q, inputs.k, inputs.v, queries[nonfinite], attention=sample.attention, bias=inputs.bias,
-        masks=inputs.masks, choice=HeadChoice([batch], [head], inputs.q.shape[1]), loops=False,
+        masks=inputs.masks, choice=HeadChoice.of_query_heads([batch], [head], inputs.q.shape[1]), loops=False,
         arithmetic="float64" if sample.arithmetic == "float64" else "float32",
     )  # fmt: skip
     forward = forward.hiding_weightless(~is_stored_nan[nonfinite])

@@ -19,7 +19,6 @@ from ..integrity.byte_samples import own_bytes
 from ..integrity.content import sampled_hash
 from ..libraries.sliced import SlicedInput
 from ..lookup.file_state import (
-    ZARR_METADATA,
     Change,
     FileState,
     note_new_metadata,
@@ -31,6 +30,7 @@ from ..parts.sources import PartsInput
 from ..sources.inputs import Inputs
 from ..sources.source import Source
 from ..sources.stored_array import VIRTUAL, StoredArray
+from ..zarr.store import ZARR_METADATA
 from .places import files_mapped_by, files_read_by
 
 # Members of these archives are opened by name, and only at the first read.

@@ -25,7 +25,6 @@ from ..libraries.backing import backing_arrays
 from ..libraries.blosc_chunks import local_folder
 from ..libraries.host import MappedInput, memory_owner
 from ..libraries.sliced import NETCDF_LOCK, SlicedInput
-from ..lookup.file_state import ZARR_METADATA
 from ..metadata.conventions import joined_variables, library_of
 from ..metadata.dataset_names import name_in_file
 from ..metadata.dataset_storage import storage_kind
@@ -33,6 +32,7 @@ from ..opening.disk_array import DiskArray
 from ..parts.sources import PartsInput
 from ..sources.source import Source
 from ..sources.stored_array import StoredArray
+from ..zarr.store import ZARR_METADATA
 from ..zarr.version import require_zarr_3
 
 _READING_LIBRARIES = frozenset(("dask", "h5netcdf", "h5py", "netCDF4", "tables", "tensorstore", "xarray", "zarr"))

@@ -23,7 +23,7 @@ from ..coordinates.stored_labels import StoredLabels
 from ..flat.array import FlatArray
 from ..libraries.sliced import LazyArray
 from ..libraries.wrappers import unit_of
-from ..lookup.inspection import Locking, array_names, opened
+from ..lookup.inspection import Locking, array_names, opened, opened_dataset
 from ..metadata.dataset_storage import is_virtual
 from ..metadata.encoding import UnappliedType
 from ..opening.disk_array import DiskArray
@@ -72,10 +72,8 @@ class OpenedArray(Argument):
         stored = self._array.first_part().stored
         if stored.kind not in HDF5_KINDS:
             return None
-        from ..h5.links import encoded
-
-        with opened(stored.path, self._array.locking) as file:
-            return Hdf5Dataset(file[encoded(stored.name)], self.role).own_dimensions
+        with opened_dataset(stored.path, self.locking, stored.name) as dataset:
+            return Hdf5Dataset(dataset, self.role).own_dimensions
 
     @property
     def stored_labels(self) -> list[StoredLabels | None]:

@@ -17,11 +17,9 @@ from ...scoring.ranges import Range
 from ...system.platforms import host
 from ..integrity.byte_samples import Samples, sample_bytes
 from ..sources.stored_array import StoredArray
-from ..zarr.store import part_statuses
+from ..zarr.store import ZARR_METADATA, part_statuses
 
 logger = logging.getLogger("cqsa_arrays")
-
-ZARR_METADATA = ("zarr.json", ".zarray")
 
 
 class Change(IntEnum):

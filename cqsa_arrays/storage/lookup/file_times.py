@@ -9,8 +9,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ...system.platforms import host
-from ..zarr.store import statuses_below
-from .file_state import ZARR_METADATA
+from ..zarr.store import ZARR_METADATA, statuses_below
 
 # The command that restores times names at most this many files.
 MAX_FILES_RESTORED = 20

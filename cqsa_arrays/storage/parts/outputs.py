@@ -14,11 +14,11 @@ from ...system.errors import CqsaError
 from ...system.wording import Advice, Phrase
 from .. import flat
 from ..base.signatures import is_hdf5
-from ..lookup.file_state import ZARR_METADATA
 from ..lookup.inspection import Locking, opened
 from ..metadata.coordinate_variable import plain_value
 from ..sources.stored_array import Flaw, StoredArray
 from ..zarr import store as zarr_store
+from ..zarr.store import ZARR_METADATA
 
 UNWANTED_MATCH_ADVICE = Phrase.of(
     "Move it, or use a pattern that does not match it.", Advice(" If it is a part, pass a list to cqsa.open.", "")

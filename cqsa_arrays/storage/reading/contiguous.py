@@ -187,7 +187,7 @@ class TransposedSource(ContiguousSource):
 
     def __init__(self, stored: StoredArray) -> None:
         super().__init__(stored)
-        self._strides = self.layout.logical_shape(tuple(self._elements.strides))
+        self._strides = self.layout.logical_shape(tuple(self._elements.strides))  # in the order "bhnd"
         self._has_long_columns = self._strides[2] == self.dtype.itemsize and self._strides[3] > MAX_GAP_BYTES
         self.description += ", transposed block by block"
 

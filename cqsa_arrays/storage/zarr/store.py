@@ -55,7 +55,7 @@ _ZIP_ENTRY_BYTES = 700
 _STATS_PER_READ = 16
 _BYTES_PER_STAT = 64 << 10
 # The names of the metadata files of an array and of a group, in versions 3 and 2 of the format.
-_METADATA = ("zarr.json", ".zarray")
+ZARR_METADATA = ("zarr.json", ".zarray")
 _GROUP_METADATA = ("zarr.json", ".zgroup")
 # The attribute of an output that lists its coordinates.
 COORDINATES = "cqsa_coordinates"
@@ -67,8 +67,8 @@ def metadata_file(path: str, name: str = WHOLE_FILE) -> str | None:
 
     ``path`` may also be that file.
     """
-    folder = os.path.dirname(path) if os.path.basename(path) in _METADATA else os.path.join(path, name.strip("/"))
-    for file_name in _METADATA:
+    folder = os.path.dirname(path) if os.path.basename(path) in ZARR_METADATA else os.path.join(path, name.strip("/"))
+    for file_name in ZARR_METADATA:
         file = os.path.join(folder, file_name)
         if _is_array_metadata(file):
             return file
@@ -132,12 +132,12 @@ def _zipped_arrays(path: str) -> dict[str, str]:
     if not (first_bytes(path) or b"").startswith(ZIP_SIGNATURE):
         return {}
     with open_archive(path) as archive:
-        nodes = [name for name in archive.namelist() if posixpath.basename(name) in _METADATA + _GROUP_METADATA]
+        nodes = [name for name in archive.namelist() if posixpath.basename(name) in ZARR_METADATA + _GROUP_METADATA]
         root = posixpath.commonpath([posixpath.dirname(node) for node in nodes] or [""])
         arrays = {}
         for node in nodes:
             with archive.open(node) as file:
-                if node.endswith(_METADATA) and _describes_array(file, archive.getinfo(node).file_size, path):
+                if node.endswith(ZARR_METADATA) and _describes_array(file, archive.getinfo(node).file_size, path):
                     folder = posixpath.dirname(node)
                     arrays[folder.removeprefix(root).strip("/") or WHOLE_FILE] = folder
     return arrays
@@ -157,7 +157,7 @@ def part_statuses(path: str) -> Iterator[os.stat_result]:
 
     Writing or deleting a chunk leaves the metadata file as it is.
     """
-    if os.path.basename(path) in _METADATA:
+    if os.path.basename(path) in ZARR_METADATA:
         yield from statuses_below(os.path.dirname(path))
 
 
@@ -171,7 +171,7 @@ def statuses_below(top: str) -> Iterator[os.stat_result]:
 
 def is_cheaper_to_sample(source: Source) -> bool:
     """Whether ``source`` is a Zarr array of so many chunks that its sampled hash costs less than ``part_statuses``."""
-    if os.path.basename(str(source.identity.get("path"))) not in _METADATA:
+    if os.path.basename(str(source.identity.get("path"))) not in ZARR_METADATA:
         return False
     assert isinstance(source, (SlicedBoxes, SlicedSource))
     if isinstance(source, SlicedSource) and source.is_tall:  # its samples would come from the cache
@@ -259,7 +259,7 @@ def stored(
         return None
     file, name = place
     array = open_array(file, name, argument)
-    kind = KIND if os.path.basename(file) in _METADATA else ZIPPED_KIND
+    kind = KIND if os.path.basename(file) in ZARR_METADATA else ZIPPED_KIND
     status = os.stat(file)
     ignored_encoding = describe_encoding(array) if undecoded else ""
     dtype = np.dtype(array.dtype.name) if ignored_encoding else element_type(array, argument)
@@ -371,7 +371,7 @@ class _Bfloat16Array:
 
 def open_array(file: str, name: str, argument: str) -> Any:
     """Open the array whose metadata are in ``file``, or the array ``name`` if that is an archive."""
-    zipped = os.path.basename(file) not in _METADATA
+    zipped = os.path.basename(file) not in ZARR_METADATA
     store = file if zipped else os.path.dirname(file)
     try:
         import zarr
