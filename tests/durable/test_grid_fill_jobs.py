@@ -14,6 +14,7 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
+from cqsa_arrays.engine.schedule import Schedule
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
 
@@ -51,19 +52,24 @@ def start(operation, out, fill=288, **options):
     return operation(rows, rows, *last, **arguments, out=out, options=options)
 
 
+def finishes_rows(plan, work):
+    cover = Schedule.of(plan).cover_of(work.group.index)
+    return work.ends_task is not None and any(cover.finished_by(work.ends_task))
+
+
 def stop_job(monkeypatch, *arguments, **options):
     """Stop after the first chunk is finished. Lanes finish their rows only at the end, so count their steps."""
-    name, last_call = ("done", 3) if "lanes" in options else ("finished", 1)
-    method = getattr(LaneCheckpoint, name)
+    done = LaneCheckpoint.done
     calls = count(1)
 
-    def stop_half_way(checkpoint, *place):
-        method(checkpoint, *place)
-        if next(calls) == last_call:
+    def stop_half_way(checkpoint, work):
+        done(checkpoint, work)
+        is_far_enough = next(calls) == 3 if "lanes" in options else finishes_rows(checkpoint._plan, work)
+        if is_far_enough:
             checkpoint._stop.ask("test")
 
     with monkeypatch.context() as patch, pytest.raises(cqsa.JobStopped):  # noqa: PT012
-        patch.setattr(LaneCheckpoint, name, stop_half_way)
+        patch.setattr(LaneCheckpoint, "done", stop_half_way)
         start(*arguments, **options)
 
 
