@@ -9,8 +9,8 @@ def script(parser: Parser, shell: str) -> str:
     """Return the completion script for ``shell``: bash, zsh or fish. ``parser`` is of no use afterwards."""
     import shtab
 
-    for commands in parser._get_positional_actions():
-        commands.help = None  # shtab omits what the help hides
+    assert parser.command_action is not None
+    parser.command_action.help = None  # shtab omits what the help hides
     colon = r"\:" if shell == "zsh" else ":"  # zsh would run what follows a plain one
     for command in parser.commands.values():
         for action in command.actions:

@@ -30,6 +30,7 @@ def build_parser() -> Parser:
     parser = Parser(prog="cqsa", usage="cqsa COMMAND [options]", description=_wrapped(texts.DESCRIPTION))
     # argparse lists subcommands under a single title. So its list is hidden, and each title is a group without options.
     subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND", help=SUPPRESS)
+    parser.command_action = subparsers
     name_width = max(map(len, texts.COMMANDS))
     for title, names in texts.COMMAND_GROUPS.items():
         summaries = {name.ljust(name_width): texts.COMMANDS[name].summary for name in names}

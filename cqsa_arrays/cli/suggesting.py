@@ -22,6 +22,7 @@ class Parser(argparse.ArgumentParser):
         self.actions: list[argparse.Action] = []
         self.words: dict[str, tuple[str, ...]] = {}
         self.commands: dict[str, Parser] = {}
+        self.command_action: argparse.Action | None = None  # the argument that chooses one of them
         super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, add_help=False, **settings)
 
     def add_options(self, options: Sequence[Option]) -> None:
