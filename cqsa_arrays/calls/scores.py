@@ -142,19 +142,21 @@ def _resolve_formula(
             remedy = "Write the factor into that function."
             raise ArgumentError("scale", f"a scale for {SQUARE}", "none", remedy, sentence=sentence)
     check_tables(node, inputs.lengths, "score")
-    tables = {table for _, _, table in nodes_of(node, "table")}  # one that has several indices is stored once
-    entries = sum(map(len, tables))
-    if entries > MAX_ENTRIES:
-        found = f"{entries} numbers in {counted(len(tables), 'table')}"
-        remedy = (
-            "Pass a term that depends only on the key as the bias, which may have any size. Pass the coordinates of"
-            " tokens in q and k."
-        )
-        sentence = f"its tables hold {entries} numbers in all, but the limit is {MAX_ENTRIES}"
-        raise ArgumentError("score", found, f"at most {MAX_ENTRIES} numbers in all", remedy, sentence=sentence)
+    _check_entries(node)
     if SQUARE in variables:
         return Distance(formula=node)
     return DotProduct(resolve_scale(scale, inputs.q.shape[3], compute_dtype(inputs.q.dtype)), formula=node)
+
+
+def _check_entries(node: Node) -> None:
+    """Raise ArgumentError if the tables of heads and of differences are too long. Those of tokens have no limit."""
+    tables = {table for _, index, table in nodes_of(node, "table") if index not in ("query", "key")}
+    entries = sum(map(len, tables))
+    if entries > MAX_ENTRIES:
+        found = f"{entries} numbers in {counted(len(tables), 'table')}"
+        remedy = "The first and the last entry of a table of key - query also apply beyond its ends."
+        sentence = f"its tables of heads and of key - query hold {entries} numbers, but the limit is {MAX_ENTRIES}"
+        raise ArgumentError("score", found, f"at most {MAX_ENTRIES} numbers in all", remedy, sentence=sentence)
 
 
 def _checked_softcap(softcap: float | None) -> float | None:

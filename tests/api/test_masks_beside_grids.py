@@ -15,7 +15,8 @@ from support.cases.grid_windows import Grid, random_grid
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.diagonals import DiagonalKernel
 from cqsa_arrays.planner import enumeration, whole_plan, window_cost
-from cqsa_arrays.scoring.expressions.tree import PackedTable, from_json, to_json
+from cqsa_arrays.scoring.expressions.records import from_json, to_json
+from cqsa_arrays.scoring.expressions.tree import PackedTable
 from cqsa_arrays.scoring.masking.condition import as_mask
 from cqsa_arrays.system.caches import clear_plan_caches
 

@@ -12,7 +12,7 @@ import cqsa_arrays as cqsa
 RNG = np.random.default_rng(0)
 
 
-def test_a_table_of_queries_and_keys_counts_once():
+def test_only_tables_of_heads_and_differences_have_a_limit():
     def attend(tokens):
         x, y = places = RNG.random((2, tokens))
         tx, ty = map(cqsa.table, places)
@@ -24,9 +24,11 @@ def test_a_table_of_queries_and_keys_counts_once():
         out = cqsa.attention(q, q, x, score=score, mask=cqsa.window(0, 2))
         np.testing.assert_allclose(out[-3], softmax(-abs(x[-3] - x[-3:]) - abs(y[-3] - y[-3:])) @ x[-3:])
 
-    attend(32_768)
-    with pytest.raises(cqsa.ArgumentError, match="its tables hold 65538 numbers in all, but the limit is 65536"):
-        attend(32_769)
+    attend(100_000)
+    x = np.zeros((3, 1))
+    steps = cqsa.table(np.zeros(65_537))
+    with pytest.raises(cqsa.ArgumentError, match="key - query hold 65537 numbers, but the limit is 65536"):
+        cqsa.attention(x, x, x, score=lambda query, key: steps[key - query])
 
 
 def test_an_array_of_a_mask_counts_once():

@@ -12,7 +12,7 @@ from .tree import FUNCTIONS, Array, Node, Table, of_tokens, walk
 PRODUCT, SQUARE = "product", "squared_distance"
 VARIABLES = (PRODUCT, SQUARE, "query", "key", "head")
 OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder", "power"}
-# The most entries in all tables of a formula, since a GPU gets them with every launch.
+# The most entries in the tables of a formula that are indexed by the head or by key - query.
 MAX_ENTRIES = 1 << 16
 # What an operation costs, in additions; others cost one.
 _COSTS = {"exp": 25, "log": 35, "tanh": 40, "sqrt": 10, "divide": 6}

@@ -18,8 +18,9 @@ from ...system.json_text import plain
 from ...system.wording import type_phrase
 from ..expressions import tree as expression
 from ..expressions.integers import OPERATIONS, VARIABLES, values
+from ..expressions.records import from_json, json_record
 from ..expressions.tracing import trace_condition
-from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, nodes_of, substituted, variables_of
+from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, nodes_of, substituted, variables_of
 from ..ranges import Range
 from ..recipes import keeps_labels
 from . import algebra
@@ -163,7 +164,7 @@ class Condition(Mask):
         return plain(self.json_record())
 
     def json_record(self) -> dict[str, Any]:
-        return {"kind": self.kind, "node": expression.json_record(self.node), "intervals": self.intervals.json_record()}
+        return {"kind": self.kind, "node": json_record(self.node), "intervals": self.intervals.json_record()}
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:

@@ -11,7 +11,8 @@ from typing import Any, ClassVar, Self
 import numpy as np
 
 from ..expressions.formula import OPERATIONS, PRODUCT, SQUARE, cost_of
-from ..expressions.tree import TRANSPOSED, Node, from_json, nodes_of, of_tokens, shifted, substituted, to_json
+from ..expressions.records import from_json, to_json
+from ..expressions.tree import TRANSPOSED, Node, nodes_of, of_tokens, shifted, substituted
 from ..ranges import Range
 from ..recipes import Rebuildable
 
