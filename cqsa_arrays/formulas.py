@@ -14,8 +14,9 @@ from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
 from .storage import as_floats, describe_argument
-from .storage.arguments.meanings import meaning_of, refuse_missing_entries
+from .storage.arguments.meanings import is_stored, meaning_of, refuse_missing_entries
 from .storage.arguments.parameter_labels import kept_axes
+from .storage.libraries.sliced import as_block
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
@@ -34,20 +35,23 @@ def table(values: Any) -> Table:
     Parameters
     ----------
     values : array_like, shape (n,)
-        Numbers or booleans, such as one for each head, query or key. The distinct tables of one score function may
-        contain at most 65,536 numbers in total. They are kept in float64, which rounds integers beyond 2^53.
+        Numbers or booleans, such as one for each head, query or key. They are copied to float64, which rounds integers
+        beyond 2^53. NaN and infinities are allowed if a score function indexes the table with ``query`` or ``key``.
+        In a file, NaN counts as a missing entry.
 
     Returns
     -------
     Table
         Index it with ``head``, ``query``, ``key`` or ``key - query``. A condition may also index it with ``batch``.
+        In one score function, the tables of ``head`` and of ``key - query`` may hold 65,536 numbers in total. Those of
+        ``query`` and ``key`` have no limit, but beyond that total they count in the memory budget.
 
     Raises
     ------
     ArgumentError
-        If ``values`` is not a one-dimensional array of finite numbers, or if rounding would blur the differences of its
-        integers. A function is refused if it compares tables of times in different units, or codes of different
-        categories, or if the labels of a table contradict those of the inputs.
+        If ``values`` is not a one-dimensional array of numbers, has missing entries, or if rounding would blur the
+        differences of its integers. A function is refused if it compares tables of times in different units, or codes
+        of different categories, or if the labels of a table contradict those of the inputs.
 
     Examples
     --------
@@ -60,17 +64,39 @@ def table(values: Any) -> Table:
     """
     given = describe_argument(values, "values").values()
     refuse_missing_entries(values, "values")
-    numbers = given if given.dtype == bool else as_floats(given, "values", _LARGEST)
+    numbers = given.astype(np.float32) if given.dtype.name == "bfloat16" else given
+    if numbers.dtype.kind not in "biuf":
+        numbers = as_floats(given, "values", _LARGEST)  # it words the refusal
     if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
         raise ArgumentError("values", f"an array of shape {numbers.shape}", "a vector of numbers", remedy)
     result = Table(numbers)
+    if max(map(abs, result.extremes)) > _LARGEST:
+        worst = max(result.extremes, key=abs)
+        raise ArgumentError("values", worst, f"numbers from -{_LARGEST:g} to {_LARGEST:g}")
     result.units = tuple(map(str, describe_argument(values, "values").units))
     if type(values) is not np.ndarray:
+        _check_missing(values, result)
         result.meaning = meaning_of(values, "values")
         result.axes = kept_axes(values, "values")
     _check_rounding(given, result)
     return result
+
+
+def _check_missing(values: Any, result: Table) -> None:
+    """Raise ArgumentError if a NaN of the table may stand for a masked entry of ``values``, or for a fill value."""
+    if result.is_finite or not any(np.isnan(part).any() for part in result.slices()):
+        return
+    is_nullable = hasattr(getattr(values, "dtype", None), "na_value")  # pandas gives NaN for the nulls of such a column
+    if is_stored(values):  # reading has turned its fill values into NaN
+        sentence = "it contains NaN or fill values"
+        remedy = "If the table is meant to hold NaN, read the values first, and pass a NumPy array."
+    elif is_nullable or np.ma.is_masked(as_block(values, "values")):
+        sentence = "it has masked entries"
+        remedy = "Say what they stand for: np.ma.filled(values, value), or fillna(value) in pandas."
+    else:
+        return
+    raise ArgumentError("values", "missing entries", "a value for each", remedy, sentence=sentence)
 
 
 def _check_rounding(given: np.ndarray, rounded: Table) -> None:

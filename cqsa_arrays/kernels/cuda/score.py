@@ -108,7 +108,8 @@ def hook_of(attention: Attention, pairs: str | None) -> tuple[str, ...]:
         return ("SELECTS",) if selects else ()
     code = code_of(score)
     has_huge_constant = any(abs(constant) > _LARGEST for constant in code.constants)
-    hides = pairs is not None or has_huge_constant or any(name in code.text for name in _HIDING)
+    may_read_infinity = has_huge_constant or not all(table.is_finite for table in code.by_token)
+    hides = pairs is not None or may_read_infinity or any(name in code.text for name in _HIDING)
     macros = {
         f"SCORE={code.text}": True,
         "SQUARES": isinstance(score, Distance),

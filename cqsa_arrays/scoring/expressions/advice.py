@@ -52,6 +52,8 @@ FOR_LONG_FORMULA = (
 )
 FOR_INFINITY = "Leave that limit out, or pass None to np.clip."
 FOR_NAN = "A score of -np.inf hides a pair."
+FOR_NON_FINITE_TABLE = "Only a table of the queries or keys may hold them. To hide pairs, use np.where or a mask."
+FOR_NON_FINITE_CONDITION = "A condition computes with whole numbers. Replace them first, or use the table in a score."
 FOR_PYTHON_CONDITION = (
     "Write np.where for if, np.minimum and np.maximum for min and max, and (a < b) & (b < c) for a < b < c."
 )

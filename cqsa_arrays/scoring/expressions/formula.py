@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from . import integers
-from .tree import FUNCTIONS, Array, Node, Table, of_tokens, walk
+from .tree import FLOAT32_HUGE, FUNCTIONS, Array, Node, Table, is_beyond_float32, of_tokens, walk
 
 PRODUCT, SQUARE = "product", "squared_distance"
 VARIABLES = (PRODUCT, SQUARE, "query", "key", "head")
 OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder", "power"}
-# The most entries in the tables of a formula that are indexed by the head or by key - query.
+# The most entries in the tables of a formula that are indexed by the head or by key - query. Tables of tokens may be
+# longer, but then the budget counts them; see ``long_tables``.
 MAX_ENTRIES = 1 << 16
 # What an operation costs, in additions; others cost one.
 _COSTS = {"exp": 25, "log": 35, "tanh": 40, "sqrt": 10, "divide": 6}
@@ -36,7 +37,6 @@ PARTIALS: Mapping[str, Callable[..., Sequence[Array]]] = {
 _STEP = 4
 # From here on, float32 has fewer than three decimals.
 _LARGE = 2.0**14
-_TINY, _HUGE = float(np.finfo("f4").tiny), float(np.finfo("f4").max)
 
 
 def cost_of(node: Node) -> int:
@@ -71,7 +71,7 @@ def evaluate(
                 # A condition is true unless it is 0. A comparison near a tie has so large a size that it may flip.
                 condition, condition_size = operands[0], operand_sizes[0]
                 # -inf has no error. But if rounding may flip the condition, the key must count, so make it finite.
-                lowest = np.where(np.abs(condition) < unit * condition_size, -_HUGE, -np.inf)
+                lowest = np.where(np.abs(condition) < unit * condition_size, -FLOAT32_HUGE, -np.inf)
                 operands = condition, *(np.where(branch == -np.inf, lowest, branch) for branch in operands[1:])
             value = np.asarray(FUNCTIONS[name](*operands), float)
             size = _inherited_size(name, value, operands, operand_sizes, unit) if unit else 0.0
@@ -111,9 +111,10 @@ def _inherited_size(name: str, value: Array, parts: tuple[Array, ...], sizes: tu
 def needs_float64(node: Node | Table, lengths: Mapping[str, int]) -> bool:
     """Whether float32 would make a constant infinite or 0, or round large numbers whose last digits count."""
     match node:
-        case float() | Table():
-            sizes = np.abs(node.numbers if isinstance(node, Table) else node)
-            return bool(((sizes > _HUGE) | ((sizes > 0) & (sizes < _TINY))).any())
+        case float():
+            return bool(is_beyond_float32(node))
+        case Table():
+            return node.exceeds_float32
         case ("subtract" | "less" | "less_equal" | "equal", a, b) if _cancels(a, b) or _cancels(b, a):
             return True
         case ("floor", ("divide", dividend, _)) if _is_long_integer(dividend, lengths):
@@ -134,8 +135,7 @@ def _cancels(a: Node, b: Node) -> bool:
 
     Tables of times are an example.
     """
-    tables = (part.numbers.clip(-_HUGE, _HUGE) for part in walk(a) if isinstance(part, Table))
-    if not any(((abs(numbers) > _LARGE) & (numbers != numbers.astype("f4"))).any() for numbers in tables):
+    if not any(part.largest_rounded > _LARGE for part in walk(a) if isinstance(part, Table)):
         return False
     constants: Array = (getattr(part, "extremes", part) for part in walk(b) if isinstance(part, (float, Table)))
     return any(np.abs(numbers).max() > _LARGE for numbers in constants)

@@ -71,7 +71,9 @@ def possible(node: Node, ranges: Mapping[str, Interval], dtype: type = np.int64)
             low, high = 0, 1
         case ("table", index, table):
             first, last = (np.clip(end, 0, len(table) - 1) for end in possible(index, ranges))
-            entries = table.extremes if first.ndim or last.ndim else table.numbers[first : last + 1]
+            # NaN and infinities, which only the tables of scores have, are left out.
+            takes_slice = table.is_finite and not (first.ndim or last.ndim)
+            entries = table.numbers[first : last + 1] if takes_slice else table.extremes
             low, high = np.min(entries), np.max(entries)
         case (name, *arguments):
             parts = [possible(argument, ranges, dtype) for argument in arguments]
@@ -89,10 +91,17 @@ def magnitude(node: Node, lengths: Mapping[str, int]) -> float:
     return float(np.nanmax(np.abs([possible(part, ranges, float) for part in parts])))
 
 
-def fractions_of(node: Node) -> Array:
-    """Return the constants and entries of tables that are not exact integers."""
-    parts: Any = (getattr(part, "numbers", part) for part in walk(node) if isinstance(part, (float, Table)))
-    return np.hstack([[], *(np.extract((part % 1 != 0) | (abs(part) >= INTEGER_LIMIT), part) for part in parts)])
+def first_fraction(node: Node) -> float | None:
+    """Return the first constant or entry of a table that is not an exact integer, or None if all are."""
+    for part in walk(node):
+        if isinstance(part, float) and not (part.is_integer() and abs(part) < INTEGER_LIMIT):
+            return part
+        if isinstance(part, Table):
+            for numbers in part.slices():
+                is_wrong = (numbers != np.floor(numbers)) | (abs(numbers) >= INTEGER_LIMIT)
+                if is_wrong.any():
+                    return float(numbers[is_wrong.argmax()])
+    return None
 
 
 def is_of_indices(node: Node) -> bool:

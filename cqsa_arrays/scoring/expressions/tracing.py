@@ -111,7 +111,7 @@ def _variable_power(base: Node, exponent: Node) -> Node:
     is_integer_exponent = "equal", ("floor", exponent), exponent
     unsigned_base = ("where", is_integer_exponent, ("absolute", base), base) if may_be_negative else base
     power = _by_logarithm(unsigned_base, exponent)
-    if all(integers.is_of_indices(part) and not integers.fractions_of(part).size for part in (base, exponent)):
+    if all(integers.is_of_indices(part) and integers.first_fraction(part) is None for part in (base, exponent)):
         # Round a power of integers, so that it is 8, not 7.9999995.
         rounded = "floor", ("add", _by_logarithm(("absolute", base), ("absolute", exponent)), 0.5)
         power = "where", ("less", exponent, 0.0), ("divide", 1.0, rounded), rounded
@@ -197,8 +197,18 @@ class Symbol(Operators):
             raise Refused("key - query to index a table with an even number of entries, instead of 2 r + 1")
         if self.node not in (*integers.VARIABLES, DIFFERENCE):
             raise Refused("a table with an index other than head, batch, query, key or key - query")
+        if not table.is_finite:
+            self._check_non_finite_table()
         entry = ("table", table.by_difference if self.node == DIFFERENCE else self.node, table)
         return Symbol(("less", 0.0, entry) if table.is_boolean else entry, self._language)
+
+    def _check_non_finite_table(self) -> None:
+        """Raise Refused unless this symbol may index a table that holds NaN or an infinity."""
+        if self._language is CONDITIONS:
+            raise Refused("a table that holds NaN or an infinity", advice.FOR_NON_FINITE_CONDITION)
+        if self.node not in ("query", "key"):
+            index = "key - query" if self.node == DIFFERENCE else self.node
+            raise Refused(f"{index} to index a table that holds NaN or an infinity", advice.FOR_NON_FINITE_TABLE)
 
     def __bool__(self) -> bool:
         raise Refused("a Python condition, such as 'if', 'and' or min(...)", advice.FOR_PYTHON_CONDITION)
@@ -339,10 +349,10 @@ def _step_advice(error: Exception) -> str:
 def trace_condition(function: Callable[..., Any]) -> Node:
     """Return the tree of ``function``. Raises ArgumentError if it is not a condition on integers."""
     node = trace(function, CONDITIONS)
-    wrong = integers.fractions_of(node)
-    if wrong.size:
-        found = f"the number {wrong[0]:g} in a condition"
-        if integers.INTEGER_LIMIT <= abs(wrong[0]) < np.inf:
+    wrong = integers.first_fraction(node)
+    if wrong is not None:
+        found = f"the number {wrong:g} in a condition"
+        if integers.INTEGER_LIMIT <= abs(wrong) < np.inf:
             raise ArgumentError("mask", found, "whole numbers between -2^53 and 2^53", advice.LARGE_INTEGERS)
         raise ArgumentError("mask", found, "whole numbers", advice.WHOLE_NUMBERS)
     if not _is_predicate(node):

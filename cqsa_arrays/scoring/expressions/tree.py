@@ -7,8 +7,10 @@ the entry at ``index``; the first and the last entry also apply beyond the ends.
 from __future__ import annotations
 
 import base64
+import math
 import zlib
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -21,6 +23,13 @@ DIFFERENCE = ("subtract", "key", "query")
 TRANSPOSED = {"query": "key", "key": "query"}
 # The most operations in a tree. Parts that are used twice count twice: each use is a node of its own.
 MAX_OPERATIONS = 200
+# The lanes of a CPU kernel past the last query of a panel may read this many entries beyond either end of a table.
+PADDING = 128
+FLOAT32_HUGE = float(np.finfo("f4").max)
+_FLOAT32_TINY = float(np.finfo("f4").tiny)
+_SLICE_ENTRIES = 1 << 13
+# The attributes of a table that follow from its numbers. Pickles leave them out.
+_DERIVED = ("_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded")
 
 _UFUNCS = (
     np.add, np.subtract, np.multiply, np.divide, np.floor_divide, np.remainder, np.minimum, np.maximum, np.less,
@@ -41,15 +50,45 @@ class Table:
     axes: Any = ()  # the name and the labels of its axis, if the numbers were given with labels
 
     def __init__(self, numbers: Array) -> None:
-        self.is_boolean = np.asarray(numbers).dtype == bool
-        self.numbers = np.add(numbers, 0.0, dtype=np.float64)  # a copy, without -0
+        given = np.asarray(numbers)
+        self.is_boolean = given.dtype == bool
+        self._allocate(len(given))
+        with np.errstate(invalid="ignore"):  # of a signalling NaN
+            np.add(given, 0.0, out=self.numbers, dtype=np.float64)  # a copy, without -0
+        self._finish()
+
+    def _allocate(self, length: int) -> None:
+        self._buffer = np.empty(PADDING + length + PADDING)
+        self.numbers = self._buffer[PADDING:-PADDING]
+        self._copies: dict[tuple[str, bool], Array] = {}  # see ``padded``
+
+    def _finish(self) -> None:
+        """Fill the padding, and set ``is_finite``, the hash, and the ``extremes`` of the finite numbers."""
         self.extremes = self.numbers.min(), self.numbers.max()
+        self.is_finite = all(map(math.isfinite, self.extremes))
+        if not self.is_finite:
+            for part in self.slices():
+                part[np.isnan(part)] = np.nan  # tables are compared by their bytes, and NaN has many forms
+            self.extremes = self._finite_extremes()
+        self._buffer[:PADDING] = self.numbers[0]
+        self._buffer[-PADDING:] = self.numbers[-1]
         self._hash = zlib.crc32(self.numbers)
+
+    def _finite_extremes(self) -> tuple[float, float]:
+        """Return the least and the largest finite number, or zeros if there is none."""
+        least = min(part.min(where=np.isfinite(part), initial=np.inf) for part in self.slices())
+        largest = max(part.max(where=np.isfinite(part), initial=-np.inf) for part in self.slices())
+        return (least, largest) if least <= largest else (0.0, 0.0)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name not in _DERIVED}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "_numbers" in state:  # release 2f2028e pickled it this way
-            state = vars(Table(state["_numbers"]))
-        vars(self).update(state)
+            Table.__init__(self, state["_numbers"])
+            return
+        Table.__init__(self, state["numbers"])
+        vars(self).update({name: value for name, value in state.items() if name not in ("numbers", *_DERIVED)})
 
     def __getitem__(self, index: Any) -> Any:
         if hasattr(index, "look_up"):  # a symbol, while a function is traced
@@ -61,7 +100,12 @@ class Table:
         return len(self.numbers)
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is type(self) and np.array_equal(self.numbers, other.numbers)
+        if other is self:
+            return True
+        if type(other) is not type(self) or other._hash != self._hash or len(other) != len(self):
+            return False
+        parts = zip(self.slices(), other.slices(), strict=True)
+        return all(mine.tobytes() == theirs.tobytes() for mine, theirs in parts)
 
     def __hash__(self) -> int:
         return self._hash
@@ -74,6 +118,49 @@ class Table:
     def at(self, indices: Array) -> Array:
         """Return the entries at ``indices``, which may lie beyond the ends."""
         return self.numbers.take(np.asarray(indices, np.int64), mode="clip")
+
+    def slices(self) -> Iterator[Array]:
+        """Yield the numbers as short views, so that a loop over them needs little memory."""
+        for start in range(0, len(self), _SLICE_ENTRIES):
+            yield self.numbers[start : start + _SLICE_ENTRIES]
+
+    def permuted(self, order: Array) -> Table:
+        """Return a table of ``numbers[order]``, without units or labels."""
+        table = Table.__new__(Table)
+        table.is_boolean = self.is_boolean
+        table._allocate(len(order))
+        for start in range(0, len(order), _SLICE_ENTRIES):  # NumPy converts all the indices that it gets to int64
+            part = slice(start, start + _SLICE_ENTRIES)
+            table.numbers[part] = self.numbers[order[part]]
+        table._finish()
+        return table
+
+    def padded(self, dtype: str, *, is_reversed: bool = False) -> Array:
+        """Return the numbers as kernels read them: the first and the last one are repeated ``PADDING`` times.
+
+        In float64 and in order, this is no copy. Any other form is made once, and lives as long as the table.
+        """
+        if dtype == "float64" and not is_reversed:
+            return self._buffer
+        form = dtype, is_reversed
+        if form not in self._copies:
+            numbers = self._buffer[::-1] if is_reversed else self._buffer
+            self._copies.setdefault(form, numbers.astype(dtype))  # another thread may already use its own copy
+        return self._copies[form]
+
+    @cached_property
+    def exceeds_float32(self) -> bool:
+        """Whether float32 makes a finite number infinite, or one other than 0 subnormal."""
+        return any(is_beyond_float32(part).any() for part in self.slices())
+
+    @cached_property
+    def largest_rounded(self) -> float:
+        """The largest magnitude of a finite number that float32 rounds; 0 if there is none."""
+        with np.errstate(over="ignore"):
+            return max(
+                np.abs(part).max(where=np.isfinite(part) & (part != part.astype("f4")), initial=0.0)
+                for part in self.slices()
+            )
 
 
 class PackedTable(Table):
@@ -94,6 +181,12 @@ class PackedTable(Table):
         return cls(np.frombuffer(base64.b64decode(encoded, validate=True), dtype))
 
 
+def is_beyond_float32(numbers: Array) -> Array:
+    """Return which numbers are finite and not 0, but outside the normal range of float32."""
+    sizes = np.abs(numbers)
+    return ((sizes > FLOAT32_HUGE) & (sizes < np.inf)) | ((sizes > 0) & (sizes < _FLOAT32_TINY))
+
+
 def walk(node: Node) -> Iterator[Any]:
     """Yield a tree and all its parts, from left to right."""
     waiting = [node]
@@ -112,6 +205,11 @@ def depth_of(node: Node) -> int:
 def nodes_of(node: Node, operation: str) -> list[tuple[Any, ...]]:
     """Return the distinct nodes with this ``operation``, in a fixed order."""
     return list({part: None for part in walk(node) if isinstance(part, tuple) and part[0] == operation})
+
+
+def tables_of(node: Node) -> list[Table]:
+    """Return the distinct tables of a tree, in a fixed order."""
+    return list({part: None for part in walk(node) if isinstance(part, Table)})
 
 
 def variables_of(node: Node) -> set[str]:

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 
 from ..expressions.formula import OPERATIONS, PRODUCT, SQUARE, cost_of
+from ..expressions.long_tables import has_long_tables, host_bytes
 from ..expressions.records import from_json, to_json
 from ..expressions.tree import TRANSPOSED, Node, nodes_of, of_tokens, shifted, substituted
 from ..ranges import Range
@@ -124,6 +125,11 @@ class Distance(Score):
             return super().__str__()
         width = f"{self.bandwidth[0]:.6g}" if len(self.bandwidth) == 1 else f"{len(self.bandwidth)} coordinates"
         return f", {self.kind} of bandwidth {width}"
+
+
+def table_bytes(score: Score, compute_dtype: str) -> int:
+    """Return the host memory that the budget counts for the tables of ``score``; 0 unless they are long."""
+    return host_bytes(score.node, compute_dtype) if has_long_tables(score.formula) else 0
 
 
 def score_from_dict(stored: Mapping[str, Any]) -> Score:

@@ -11,15 +11,11 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-import numpy as np
-
 from ....scoring.expressions.formula import PRODUCT
-from ....scoring.expressions.tree import Array, Node, of_tokens
+from ....scoring.expressions.tree import PADDING, Array, Node, of_tokens
 from ....system.ir_builder import F64, I64, POINTER, Value
 from .emitter import Emitter
 
-# Tables are padded on both sides: lanes past the last query of a panel may read this many entries beyond a table.
-_PADDING = 128
 # Each step is an operation and its arguments: the indices of earlier steps or, for a leaf, an offset in the parameters.
 Steps = tuple[tuple[Any, ...], ...]
 # The struct codes of parameters, each of 8 bytes.
@@ -60,13 +56,12 @@ class Program:
                 return (node,)
             case ("table", index, table):
                 a, b, c = of_tokens(index) or (0, 0, 0)  # the only other index is "head"
-                numbers = table.numbers.astype(self._dtype)
-                if a < 0:  # reverse the table, because the rows of a vector must read it forwards
+                is_reversed = a < 0  # the rows of a vector must read the table forwards
+                if is_reversed:
                     a, b, c = -a, -b, len(table) - 1 - c
-                    numbers = numbers[::-1]
-                padded = np.pad(numbers, _PADDING, mode="edge")
+                padded = table.padded(self._dtype, is_reversed=is_reversed)
                 self._tables.append(padded)  # keeps its address valid
-                offset = self._append_parameters(3 * _INT64, c, len(table), padded[_PADDING:].ctypes.data)
+                offset = self._append_parameters(3 * _INT64, c, len(table), padded[PADDING:].ctypes.data)
                 return "table", offset, a, b, index == "head"
             case (operation, *arguments):
                 return operation, *map(self._add, arguments)
@@ -121,7 +116,7 @@ def formula(
                     first = head if by_head else query * a + key * b + (parameters + offset).load(I64)
                     length = (parameters + offset + 8).load(I64)
                     table = (parameters + offset + 16).load(POINTER)
-                    entry = table + e.clip(first, -_PADDING, length) * e.itemsize
+                    entry = table + e.clip(first, -PADDING, length) * e.itemsize
                     # If the index rises from lane to lane, they read consecutive entries; else they share one.
                     value = e.splat(entry.load(e.vector if a + b * key_rise else e.scalar))
                 case ("head",):
