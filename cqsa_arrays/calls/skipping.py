@@ -19,14 +19,18 @@ from ..planner import Budget, Plan
 from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Scored
 from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
+from ..scoring.expressions.long_tables import host_bytes
+from ..skipping.decay import DistanceRounding
 from ..skipping.earlier_verdicts import pass_for
 from ..skipping.errors import NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pass_pairs, require_bounds
 from ..skipping.points import PointPass
 from ..skipping.reading import Side
+from ..skipping.token_tables import TokenTables
 from ..skipping.verdict import SORTED, Verdict
 from ..skipping.visibility import Visibility
 from ..skipping.window import WindowPass
+from ..storage import TokenSource
 from ..storage.sources.inputs import PAIRS
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
@@ -149,8 +153,9 @@ def _first_pass(checked: Pass) -> FirstPass:
     require_bounds(attention)
     dtype = arguments.compute_dtype(checked.inputs.q.dtype)
     visibility = Visibility.of(attention.mask, checked.inputs, dtype)
-    queries = _side(checked, "q", dtype)
-    keys = _side(checked, "k", dtype)
+    tables = TokenTables.of(attention.score, DistanceRounding.of(checked.inputs.k.shape[3], dtype))
+    queries = Side(_sources_along(checked, "q"), dtype, tables=tables, axis="query")
+    keys = Side(_sources_along(checked, "k"), dtype, tables=tables, axis="key")
     is_along_keys = {}  # for each output, whether it has a row for each key, not for each query
     for output in checked.outputs:
         row_input, _ = reduction.labelled_like(output.name)
@@ -158,6 +163,8 @@ def _first_pass(checked: Pass) -> FirstPass:
     budget = arguments.resolve_budget(request.memory, request.options, request.out, checked.gpus)
     threads = arguments.max_threads(request.options, checked.gpu)
     room_bytes = _spare_host_bytes(checked, budget)
+    if tables is not None:
+        room_bytes -= host_bytes(attention.score.node, dtype) + tables.size_bytes
     on_gpu = bool(checked.gpus)
     is_top_k = relevance.bits is None
     may_sort = not (on_gpu and is_top_k)  # it breaks ties by the caller's indices only on the CPU
@@ -181,7 +188,7 @@ def _first_pass(checked: Pass) -> FirstPass:
     )
 
 
-def _side(checked: Pass, points: str, dtype: str) -> Side:
+def _sources_along(checked: Pass, points: str) -> dict[str, TokenSource]:
     """Return the input ``points`` ("q" or "k"), followed by the other inputs that lie along the same axis."""
     reduction = checked.request.reduction
     axis = reduction.axis_of(points)
@@ -189,7 +196,7 @@ def _side(checked: Pass, points: str, dtype: str) -> Side:
     for name, source in checked.inputs.named.items():
         if name not in PAIRS and reduction.axis_of(name) == axis:
             sources[name] = source
-    return Side(sources, dtype)
+    return sources
 
 
 def _spare_host_bytes(checked: Pass, budget: Budget) -> int:
@@ -323,7 +330,7 @@ def with_verdict(job: Job, verdict: Verdict) -> Job:
     """Plan the job again, with the verdict's mask of live pairs, and its sorted inputs if it has any."""
     dense = job.plan.problem
     inputs = job.inputs if verdict.order is None else verdict.order.inputs
-    attention = replace(dense.definition, mask=verdict.live)
+    attention = verdict.applied_to(dense.definition)
     problem = arguments.build_problem(dense.reduction, inputs, dense.result, attention, job.gpu)
     plan = plan_problem(replace(job, inputs=inputs), replace(problem, skipping=verdict), job.gpus)
     # The plan may be the cached one of another thread, whose verdict is equal but has other sorted values.

@@ -43,7 +43,7 @@ class Problem:
     result: Result
     compute_dtype: str
     definition: Attention
-    # If pairs are skipped, the mask of the definition shows only the others.
+    # If pairs are skipped, the mask of the definition shows only the others, and its tables are in sorted order.
     skipping: Verdict | None = None
     q_is_k: bool = False  # known to have the same elements
     general_kernel: bool = False  # a GPU uses its general kernel in place of the specialised one
@@ -329,8 +329,8 @@ class Problem:
 
     @property
     def asked(self) -> Attention:
-        """The definition with the caller's mask."""
-        return self.definition if self.skipping is None else replace(self.definition, mask=self.skipping.asked)
+        """The definition with the caller's mask, and with any tables of the score in the caller's order."""
+        return self.definition if self.skipping is None else self.skipping.undone(self.definition)
 
     @property
     def order(self) -> Order | None:

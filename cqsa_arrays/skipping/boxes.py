@@ -19,24 +19,28 @@ from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
-from .clouds import ORDINARY, SPECIAL, Cloud
+from .clouds import ORDINARY, SPECIAL, Cloud, classes_at
 from .reading import Resources
 
 # A search stops at a level with more live nodes than this. That bounds its time, and the layers of the mask.
 MAX_NODES = 256
 # Counts of keys are capped, so that the sum of two fits int32.
 MAX_COUNT = 2**30 - 1
-# A tree has two nodes and one plane for each leaf. Their flags and counts take 10 bytes, and the plane at most 16.
+# A tree has two nodes and one plane for each leaf. Their flags, counts and classes take 14 bytes,
+# and the plane at most 16.
 LEAF_BYTES = 32
 # The lightest and the heaviest weight of these two nodes, in float64.
 LEAF_WEIGHT_BYTES = 32
+# The narrowest class of a node without ordinary keys.
+NO_CLASS = 255
 
 
 class Level(NamedTuple):
     """The nodes of one level of the tree.
 
     ``boxes`` (2 D, nodes) and ``counts`` describe the ordinary keys of each node. ``special`` says whether it also has
-    special keys. If keys have weights, those of the ordinary keys lie from ``lightest`` to ``heaviest``.
+    special keys. If keys have weights, those of the ordinary keys lie from ``lightest`` to ``heaviest``. If they have
+    classes, these lie from ``narrowest`` to ``widest``.
     """
 
     boxes: np.ndarray
@@ -44,11 +48,15 @@ class Level(NamedTuple):
     counts: np.ndarray
     lightest: np.ndarray | None
     heaviest: np.ndarray | None
+    narrowest: np.ndarray | None
+    widest: np.ndarray | None
 
 
 # is_far(level, owners, nodes) tests pairs: ``owners[i]`` is the number of a box of queries, and ``nodes[i]`` a node of
 # the level. It returns True where no ordinary key of the node matters to these queries.
 IsFar = Callable[[Level, np.ndarray, np.ndarray], np.ndarray]
+# merit(squares, heaviest, widest) ranks nodes by their squared distances, weights and classes. The highest is the best.
+Merit = Callable[[np.ndarray, np.ndarray | None, np.ndarray | None], np.ndarray]
 
 
 def boxes_of(points: np.ndarray, is_ordinary: np.ndarray, starts: np.ndarray) -> np.ndarray:
@@ -73,6 +81,8 @@ class Tree:
         self._dim = len(factors)
         self._factors = np.tile(factors, 2)[:, None]  # for both halves of a box
         self._has_weights = keys.weights is not None
+        classes = keys.classes
+        self._has_classes = classes is not None
         leaves = self._empty_level(ceil_div(self.tokens, cell))
 
         def fill_leaves(tokens: Range) -> None:
@@ -87,6 +97,10 @@ class Tree:
                 weights = keys.weights[tokens.slice]
                 leaves.lightest[nodes] = np.minimum.reduceat(np.where(is_ordinary, weights, np.inf), starts)
                 leaves.heaviest[nodes] = np.maximum.reduceat(np.where(is_ordinary, weights, -np.inf), starts)
+            if classes is not None and leaves.narrowest is not None and leaves.widest is not None:
+                own = classes[tokens.slice]
+                leaves.narrowest[nodes] = np.minimum.reduceat(np.where(is_ordinary, own, NO_CLASS), starts)
+                leaves.widest[nodes] = np.maximum.reduceat(np.where(is_ordinary, own, 0), starts)
 
         # Slices begin at multiples of ``cell``, so no two threads share a leaf.
         resources.map(fill_leaves, resources.slices(self.tokens, factors.nbytes, cell))
@@ -109,15 +123,17 @@ class Tree:
         dtype = self._factors.dtype
         boxes = allocate((2 * self._dim, nodes), dtype)
         boxes[:, -1] = np.inf  # the padding node; callers fill all others
-        level = Level(boxes, np.zeros(nodes, bool), np.zeros(nodes, np.int32), None, None)
-        if not self._has_weights:
-            return level
-        return level._replace(lightest=np.full(nodes, np.inf, dtype), heaviest=np.full(nodes, -np.inf, dtype))
+        level = Level(boxes, np.zeros(nodes, bool), np.zeros(nodes, np.int32), None, None, None, None)
+        if self._has_weights:
+            level = level._replace(lightest=np.full(nodes, np.inf, dtype), heaviest=np.full(nodes, -np.inf, dtype))
+        if self._has_classes:
+            level = level._replace(narrowest=np.full(nodes, NO_CLASS, np.uint8), widest=np.zeros(nodes, np.uint8))
+        return level
 
     def _parents(self, below: Level) -> Level:
         nodes = len(below.special) // 2
         level = self._empty_level(nodes)
-        joins = np.minimum, np.logical_or, np.add, np.minimum, np.maximum  # one for each field of Level
+        joins = np.minimum, np.logical_or, np.add, np.minimum, np.maximum, np.minimum, np.maximum  # for each field
         for join, children, parents in zip(joins, below, level, strict=True):
             if children is not None and parents is not None:
                 join(children[..., ::2], children[..., 1::2], out=parents[..., :nodes])
@@ -162,23 +178,21 @@ class Tree:
             nodes = 2 * nodes + is_right
         return nodes
 
-    def best_nodes(
-        self, points: np.ndarray, level: int, width: int, merit: Callable[[np.ndarray, np.ndarray | None], np.ndarray]
-    ) -> np.ndarray:
+    def best_nodes(self, points: np.ndarray, level: int, width: int, merit: Merit) -> np.ndarray:
         """Return distinct nodes (n, width) of ``level`` for the ``points`` (D, n), the best first, by a beam search.
 
-        ``merit`` ranks nodes by their distance and their heaviest weight; ties go to the nearer node. The last nodes of
-        a row may be empty, or lie beyond the end of the level.
+        Ties of the ``merit`` go to the nearer node. The last nodes of a row may be empty, or lie beyond the end of the
+        level.
         """
         opposite = np.concatenate([-points, points])[..., None]
         nodes = np.zeros((points.shape[1], 1), np.intp)
-        for boxes, _, counts, _, heaviest in reversed(self.levels[level:]):
+        for boxes, _, counts, _, heaviest, _, widest in reversed(self.levels[level:]):
             nodes = np.hstack([2 * nodes, 2 * nodes + 1])
             gaps = np.maximum(boxes.take(nodes, axis=1, mode="clip") + opposite, 0)
             weights = None if heaviest is None else heaviest.take(nodes, mode="clip")
             squares = _squares(gaps, self._factors[..., None])
             is_empty = (nodes >= len(counts)) | (counts.take(nodes, mode="clip") == 0)
-            ranking = np.lexsort((squares, -merit(squares, weights), is_empty))
+            ranking = np.lexsort((squares, -merit(squares, weights, classes_at(widest, nodes)), is_empty))
             nodes = np.take_along_axis(nodes, ranking[:, :width], axis=1)
         return nodes
 

@@ -29,13 +29,19 @@ class Tokens(NamedTuple):
 
 
 class Cloud(Protocol):
-    """The queries or the keys of one head. ``tokens`` counts them. Any ``weights`` of keys add to their scores."""
+    """The queries or the keys of one head. ``tokens`` counts them. Any ``weights`` of keys add to their scores.
+
+    If the score has a table of these tokens, ``classes`` has the class of each.
+    """
 
     @property
     def tokens(self) -> int: ...
 
     @property
     def weights(self) -> np.ndarray | None: ...
+
+    @property
+    def classes(self) -> np.ndarray | None: ...
 
     def read(self, tokens: Range) -> Tokens: ...
 
@@ -54,6 +60,10 @@ class StoredCloud:
     def tokens(self) -> int:
         return self.side.tokens
 
+    @property
+    def classes(self) -> np.ndarray | None:
+        return self.side.classes_at(slice(None))
+
     def read(self, tokens: Range) -> Tokens:
         points, _, flags = self.side.read(self.head, tokens, self.resources)
         if self.weights is not None:
@@ -69,6 +79,7 @@ class SortedCloud:
     dtype: str
     kinds: np.ndarray
     weights: np.ndarray | None = None
+    classes: np.ndarray | None = None
 
     @property
     def tokens(self) -> int:
@@ -76,6 +87,11 @@ class SortedCloud:
 
     def read(self, tokens: Range) -> Tokens:
         return Tokens(self.points[tokens.slice].astype(self.dtype, copy=False), self.kinds[tokens.slice])
+
+
+def classes_at(classes: np.ndarray | None, places: np.ndarray) -> np.ndarray | None:
+    """Return the ``classes`` of some tokens or nodes, if they have any. Places beyond the end get the last."""
+    return None if classes is None else classes.take(places, mode="clip")
 
 
 def kinds_of(flags: np.ndarray, shown: np.ndarray) -> np.ndarray:

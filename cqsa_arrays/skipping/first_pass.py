@@ -11,7 +11,6 @@ from typing import Any, Self
 import numpy as np
 
 from ..scoring.attention import Attention
-from ..scoring.expressions.tree import variables_of
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.scores.score import Distance, DotProduct, Score
@@ -20,6 +19,7 @@ from ..system.units import format_bytes
 from .boxes import MAX_NODES
 from .errors import NoRoomToSkip, NoSkipping
 from .reading import Head, Resources, Side
+from .token_tables import token_tables_of
 from .values import Values
 from .verdict import FIRST_STORED_VERSION, VERSION, Relevance, Verdict
 from .visibility import Visibility
@@ -77,8 +77,7 @@ def require_bounds(attention: Attention) -> None:
         raise NoSkipping("a function of products, or a scale for each head, has no bound")
     if isinstance(score, Distance) and attention.bias is not None:
         raise NoSkipping("distances of points have no bound beside a bias by the distance of tokens")
-    if variables_of(score.node) & {"query", "key"}:
-        raise NoSkipping("a score function of the query's or the key's index has no bound")
+    token_tables_of(score.node)
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from ..scoring.masking.base import IntervalMask
 from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div
 from .boxes import Tree
+from .clouds import classes_at
 from .decay import Decay
 from .hidden_windows import HiddenKeys
 from .reading import Resources
@@ -25,10 +26,11 @@ def widened(scores: np.ndarray | float, direction: int, dtype: str) -> np.ndarra
 
 
 class _Probes(NamedTuple):
-    """The ``keys`` (n, m, D) that each row measures, and their ``weights``. A key with a NaN does not count."""
+    """The ``keys`` (n, m, D) that each row measures, their ``weights`` and ``classes``. Keys with NaN do not count."""
 
     keys: np.ndarray
     weights: np.ndarray | None
+    classes: np.ndarray | None = None
 
 
 @dataclass(frozen=True)
@@ -37,7 +39,7 @@ class Floors:
 
     ``layers`` say which keys a row sees; None means all. If the points of the ``keys`` (n, D) are given, they are
     measured one by one. Otherwise the far corners of boxes stand in for them, which leaves 2 to 6 times the pairs.
-    No floor rests on the keys that are ``hidden`` from its row.
+    No floor rests on the keys that are ``hidden`` from its row. The tokens have classes if the score has a table of them.
     """
 
     tree: Tree
@@ -48,6 +50,12 @@ class Floors:
     weights: np.ndarray | None
     resources: Resources
     hidden: HiddenKeys | None = None
+    query_classes: np.ndarray | None = None
+    key_classes: np.ndarray | None = None
+
+    def decay_of(self, rows: np.ndarray, key_classes: np.ndarray | None = None) -> Decay:
+        """Return the bounds between ``rows`` and keys of these classes, by default typical ones. Both broadcast."""
+        return self.decay.between(classes_at(self.query_classes, rows), key_classes)
 
     def in_nodes(self, rows: np.ndarray, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
         """Return the floors of ascending ``rows`` at ``points`` (D, n), from distinct ``nodes`` (n, m) of ``level``."""
@@ -66,14 +74,15 @@ class Floors:
                 probes = self._all_keys(nodes[some.slice], node_keys)
             else:
                 probes = self._visible_keys(rows[some.slice], nodes[some.slice], node_keys)
-            floors[some.slice] = self._by_keys(points[:, some.slice], probes)
+            floors[some.slice] = self._by_keys(rows[some.slice], points[:, some.slice], probes)
         return floors
 
     def _all_keys(self, nodes: np.ndarray, size: int) -> _Probes:
         """Return the keys of the ``nodes``, which hold ``size`` keys each."""
         assert self.keys is not None
         weights = None if self.weights is None else _of_nodes(self.weights, nodes, size)
-        return _Probes(_of_nodes(self.keys, nodes, size), weights)
+        classes = None if self.key_classes is None else _of_nodes(self.key_classes, nodes, size, beyond=0)
+        return _Probes(_of_nodes(self.keys, nodes, size), weights, classes)
 
     def _visible_keys(self, rows: np.ndarray, nodes: np.ndarray, size: int) -> _Probes:
         """Like ``_all_keys``, but without those that are hidden from the ``rows``.
@@ -99,12 +108,12 @@ class Floors:
         np.copyto(keys[:, :, 0], np.nan, where=is_hidden)
         return _Probes(keys, None if self.weights is None else self.weights.take(places, mode="clip"))
 
-    def _by_keys(self, points: np.ndarray, probes: _Probes) -> np.ndarray:
+    def _by_keys(self, rows: np.ndarray, points: np.ndarray, probes: _Probes) -> np.ndarray:
         """Return the floor of each point from the distances to its ``probes``."""
         squares = self.tree.distances(points, probes.keys)
         if probes.weights is None and self.decay.is_monotonic:
             return self.decay.floor_at(_ranked(squares, self.rank))
-        scores = self.decay.floor_at(squares)
+        scores = self.decay_of(rows[:, None], probes.classes).floor_at(squares)
         if probes.weights is not None:
             scores += widened(probes.weights, -1, points.dtype.name)
         return np.fmax(-_ranked(-scores, self.rank), -np.inf)  # NaN becomes -inf
@@ -118,7 +127,8 @@ class Floors:
         size = self.tree.cell << level
         last_node = (tokens - 1) // size
         if self.layers is None:
-            return np.max([self._by_corner(points, level, column) for column in nodes.T.clip(0, last_node)], axis=0)
+            columns = nodes.T.clip(0, last_node)
+            return np.max([self._by_corner(rows, points, level, column) for column in columns], axis=0)
         floors = np.full(len(rows), -np.inf)
         for layer in self.layers:
             low, high = layer.bounds(Range(int(rows[0]), int(rows[-1]) + 1))[:, rows - rows[0]].clip(0, tokens)
@@ -126,28 +136,34 @@ class Floors:
             first = ceil_div(low, size)
             last = np.where(high == tokens, last_node, high // size - 1)
             for column in nodes.T:
-                bounds = self._by_corner(points, level, column.clip(first, last).clip(0, last_node))
+                bounds = self._by_corner(rows, points, level, column.clip(first, last).clip(0, last_node))
                 np.maximum(floors, bounds, out=floors, where=first <= last)
         return floors
 
-    def _by_corner(self, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
+    def _by_corner(self, rows: np.ndarray, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
         """Return the floor of each point from the far corner of its node; -inf if the node has too few keys."""
-        _, _, counts, lightest, heaviest = self.tree.levels[level]
-        floors = self.decay.floor_within(self.tree.farthest(points, level, nodes))
+        _, _, counts, lightest, heaviest, narrowest, widest = self.tree.levels[level]
+        squares = self.tree.farthest(points, level, nodes)
+        floors = self.decay_of(rows, classes_at(widest, nodes)).floor_within(squares)
         needed_keys = self.rank if self.hidden is None else self.rank + self.hidden.window.width
-        weights = heaviest if needed_keys == 1 else lightest
+        if narrowest is not None and widest is not None and needed_keys > 1:
+            assert needed_keys == 2, "the classes of only two keys are known"
+            other_classes = np.minimum(narrowest.take(nodes), widest.take(nodes))  # an empty node has none
+            floors = np.minimum(floors, self.decay_of(rows, other_classes).floor_within(squares))
+        # The heaviest key need not be the widest.
+        weights = heaviest if needed_keys == 1 and widest is None else lightest
         if weights is not None:
             floors += widened(weights.take(nodes), -1, points.dtype.name)
         return np.where(counts.take(nodes) >= needed_keys, floors, -np.inf)
 
 
-def _of_nodes(array: np.ndarray, nodes: np.ndarray, size: int) -> np.ndarray:
-    """Return the entries (n, m * size, ...) of ``nodes`` (n, m) of ``size`` keys each; NaN beyond the last key."""
+def _of_nodes(array: np.ndarray, nodes: np.ndarray, size: int, beyond: float = np.nan) -> np.ndarray:
+    """Return the entries (n, m * size, ...) of ``nodes`` (n, m) of ``size`` keys each; ``beyond`` after the last."""
     full_nodes, rest = divmod(len(array), size)
     entries = array[: full_nodes * size].reshape(full_nodes, size, *array.shape[1:]).take(nodes, axis=0, mode="clip")
     is_beyond = nodes >= full_nodes
     if is_beyond.any():
-        entries[is_beyond] = np.nan
+        entries[is_beyond] = beyond
         entries[nodes == full_nodes, :rest] = array[full_nodes * size :]
     return entries.reshape(len(nodes), -1, *array.shape[1:])
 

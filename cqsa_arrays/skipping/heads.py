@@ -51,10 +51,13 @@ def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, r
 
 
 def sorted_head(
-    inputs: Inputs, of_queries: Arrangement, of_keys: Arrangement, head: Head, dtype: str, *, sees_own: bool,
+    inputs: Inputs, queries: Side, keys: Side, arrangements: Sequence[Arrangement], head: Head, *, sees_own: bool,
     window: HiddenWindow,
 ) -> HeadClouds:  # fmt: skip
     """Return a query ``head`` of the sorted ``inputs``, without the hidden keys at their end."""
+    of_queries = arrangements[0]
+    of_keys = arrangements[-1]  # the same, if q is k
+    dtype = keys.dtype
     key_head = key_head_of(head, inputs.q, inputs.k)
     key_count = of_keys.visible_keys(key_head)
     weights = None if inputs.bias is None else array_of(inputs.bias)[head][0, :key_count]
@@ -65,9 +68,12 @@ def sorted_head(
     hidden = None
     if window.width:
         hidden = HiddenKeys(window, of_queries.order[head], of_keys.order[key_head][:key_count])
+    query_kinds = QUERY_KINDS.repeat(of_queries.group_sizes[head])
+    query_classes = queries.classes_at(of_queries.order[head])
+    key_classes = keys.classes_at(of_keys.order[key_head][:key_count])
     return HeadClouds(
-        queries=SortedCloud(array_of(inputs.q)[head], dtype, QUERY_KINDS.repeat(of_queries.group_sizes[head])),
-        keys=SortedCloud(array_of(inputs.k)[key_head][:key_count], dtype, key_kinds, weights),
+        queries=SortedCloud(array_of(inputs.q)[head], dtype, query_kinds, classes=query_classes),
+        keys=SortedCloud(array_of(inputs.k)[key_head][:key_count], dtype, key_kinds, weights, key_classes),
         borders=np.cumsum(of_queries.group_sizes[head]),
         layers=None,
         sees_own=sees_own and hidden is None,

@@ -122,10 +122,8 @@ class NearKeySearch:
         arranged = self.arranged
         if arranged.order is None:
             return stored_head(self.queries, self.keys, self.mask.visibility, head, self.resources)
-        of_queries = arranged.arrangements[0]
-        of_keys = arranged.arrangements[-1]
         return sorted_head(
-            arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype,
+            arranged.order.inputs, self.queries, self.keys, arranged.arrangements, head,
             sees_own=not self.mask.leaves_one_out(head), window=self.mask.window(head),
         )  # fmt: skip
 
@@ -147,15 +145,18 @@ class NearKeySearch:
         # If a row sees all keys but its own, one of the keys that it finds may be that hidden one.
         if clouds.layers is None and clouds.hidden is None and not clouds.sees_own:
             rank += 1
+        tables = self.keys.tables
         floors = Floors(
             tree=tree,
-            decay=decay_of(self.score, head_number, limit, rounding),
+            decay=decay_of(self.score, head_number, limit, rounding) if tables is None else tables.decay(limit),
             rank=rank,
             layers=clouds.layers,
             keys=cast(SortedCloud, clouds.keys).points if self.settings.probes else None,
             weights=clouds.keys.weights,
             resources=self.resources,
             hidden=clouds.hidden,
+            query_classes=clouds.queries.classes,
+            key_classes=clouds.keys.classes,
         )
         return HeadSearch(
             queries=clouds.queries,

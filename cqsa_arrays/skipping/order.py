@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..scoring.scores.score import Score
 from ..storage import ArraySink, OutputFile, RawFile, Sink
 from ..storage.base import rows as stored
 from ..storage.sources.inputs import Inputs
@@ -24,6 +25,13 @@ else:
     cupy = LazyModule("cupy")
 
 
+class Scores(NamedTuple):
+    """A score with its tables as the caller has ``asked`` for it, and with these ``in_order``."""
+
+    asked: Score
+    in_order: Score
+
+
 @dataclass(frozen=True, eq=False)
 class Order:
     """The sorted ``inputs`` of a call, and the order in which they are sorted.
@@ -33,6 +41,7 @@ class Order:
     ``scratch`` if it does not fit. ``reads`` lists the bytes that restoring has read.
 
     If there are ``hidden_windows``, int32 (batch, heads, 2), the kernel must hide that ``HiddenWindow`` of each head.
+    If the score has tables of the tokens, ``scores`` has it in both orders.
     """
 
     inputs: Inputs
@@ -44,6 +53,7 @@ class Order:
     spare_bytes: int = 0
     reads: list[int] = field(default_factory=list)
     hidden_windows: np.ndarray | None = None
+    scores: Scores | None = None
 
     @property
     def bytes_read(self) -> int:

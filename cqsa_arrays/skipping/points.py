@@ -79,8 +79,16 @@ class PointPass(FirstPass):
         super().check_shapes()
         if not np.isfinite(self._factors).all():
             raise NoSkipping("the bandwidth is so small that its inverse overflows")
+        if self.keys.tables is not None:
+            self._check_tables()
         if not self._mask.is_separable:
             self._require_few_layers()
+
+    def _check_tables(self) -> None:
+        if len(self.queries.heads) > 1:  # each has an order of its own, and they share the tables
+            raise NoSkipping("a table of the queries or keys allows skipping only for a single head and batch entry")
+        if self.relevance.bits is None:
+            raise NoSkipping("top_k has no bound for a score with a table of the queries or keys")
 
     def _check_sample(self) -> None:
         if self._takes_as_long_as(UNSAMPLED_PASSES):

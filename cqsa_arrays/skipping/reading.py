@@ -14,6 +14,7 @@ from ..scoring.ranges import Range
 from ..storage import TokenSource
 from ..system.arithmetic import ceil_div
 from ..system.workers import reusable_workers
+from .token_tables import Classes, TokenTables
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -22,7 +23,8 @@ Head = tuple[int, int]  # a batch entry and a head
 TEMPORARY_SLICES = 12
 MIN_SLICE_BYTES = 64 << 10
 MAX_SLICE_BYTES = 1 << 20  # larger slices would not stay in the cache
-# The flags of a token. A special one has a NaN or an infinity in some input, or numbers whose products may overflow.
+# The flags of a token. A special one has a NaN or an infinity in some input, numbers whose products may overflow,
+# or an entry of a table with which its scores do not fall.
 IS_SPECIAL = 1
 HAS_NAN_POINT = 2
 HAS_INFINITE_VALUE = 4
@@ -98,11 +100,23 @@ class Side:
     """The inputs along the queries, or along the keys, read as ``dtype``. The first of them is q or k.
 
     If the side ``has_ordinary_values``, no visible token is special in "v", which is therefore not read for flags.
+    The ``tables`` of the score know the side as ``axis``, which is "query" or "key".
     """
 
     sources: Mapping[str, TokenSource]
     dtype: str
     has_ordinary_values: bool = False
+    tables: TokenTables | None = None
+    axis: str = ""
+
+    @property
+    def classes(self) -> Classes | None:
+        """The classes of the tokens, if the score has a table of them."""
+        return None if self.tables is None else self.tables.classes(self.axis)
+
+    def classes_at(self, places: np.ndarray | slice) -> np.ndarray | None:
+        """Return the classes of some tokens, if they have any."""
+        return None if self.classes is None else self.classes.of_tokens[places]
 
     @property
     def points(self) -> TokenSource:
@@ -144,6 +158,8 @@ class Side:
             for some in each_block(tokens, resources.block_tokens(source, source.shape[3] * points.itemsize, 0)):
                 block = read_block(source, head, some, self.dtype)
                 flags[some.within(tokens)] |= self._flags(source, block, np.einsum("nd,nd->n", block, block))
+        if self.classes is not None:
+            flags |= self.classes.are_special(tokens)
         return Scan(points, norms, flags)
 
     def flag_all(self, flags: np.ndarray, resources: Resources, spare_bytes: int) -> None:
@@ -160,6 +176,9 @@ class Side:
             for batch, heads in stored_together(source):
                 shares = resources.shares(source, heads, self.dtype, spare_bytes)
                 resources.map(partial(flag, source, batch, heads), shares)
+        if self.classes is not None:
+            for some in resources.slices(self.tokens, 8):
+                flags[:, :, some.slice] |= self.classes.are_special(some)
 
     def _flags(self, source: TokenSource, vectors: np.ndarray, norms: np.ndarray) -> np.ndarray:
         """Return the flags of ``vectors`` of one input, whose squared ``norms`` are given."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,6 +23,14 @@ SCANNED_QUERIES = 8
 # A cautious estimate from the sample alone counts only the keys beyond this many times the reach: the boxes
 # of a search reach farther than their points.
 CAUTIOUS_MARGIN = 2
+
+
+class _Pairs(NamedTuple):
+    """The indices of some ``queries`` and ``keys``, and their squared distances (queries, keys)."""
+
+    queries: np.ndarray
+    keys: np.ndarray
+    squares: np.ndarray
 
 
 @dataclass(frozen=True)
@@ -54,7 +63,9 @@ class Sample:
         key_places, query_places = self._places(head)
         keys = _points_at(self.keys, key_head, key_places)
         squares = self._squares(_points_at(self.queries, head, query_places), keys)
-        squares = squares[np.isfinite(squares).any(axis=1)]  # squared distances (queries, keys)
+        is_finite = np.isfinite(squares).any(axis=1)
+        pairs = _Pairs(query_places[is_finite], key_places, squares[is_finite])
+        squares = pairs.squares
         if not squares.size:  # the sample says nothing, so let the pass decide
             return 1.0
 
@@ -73,13 +84,13 @@ class Sample:
 
         # Count the pairs whose scores are a gap below that floor.
         margin = CAUTIOUS_MARGIN if self.is_cautious else 1
-        return self._share_beyond_reach(head, squares, np.square(nearest), margin)
+        return self._share_beyond_reach(head, pairs, np.square(nearest), margin)
 
     @np.errstate(all="ignore")
     def far_share_at_best(self, head: Head) -> float:
         """Return what ``far_share_by_scan`` would give if each query had its keys at distance 0. This needs no scan."""
-        queries, squares = self._scanned_queries(head)
-        return self._share_beyond_reach(head, squares, np.zeros((len(queries), 1)), self._box_margin())
+        queries, pairs = self._scanned_queries(head)
+        return self._share_beyond_reach(head, pairs, np.zeros((len(queries), 1)), self._box_margin())
 
     @np.errstate(all="ignore")
     def far_share_by_scan(self, head: Head, rank: int) -> float:
@@ -87,9 +98,9 @@ class Sample:
 
         This reads all keys. It sees what a sample of them misses: a copy of each query, or small clusters.
         """
-        queries, squares = self._scanned_queries(head)
+        queries, pairs = self._scanned_queries(head)
         nearest = self._nearest_squares(queries, head, rank)
-        return self._share_beyond_reach(head, squares, nearest, self._box_margin())
+        return self._share_beyond_reach(head, pairs, nearest, self._box_margin())
 
     def _box_margin(self) -> float:
         """Return how many times the reach two points must be apart, so that their boxes are out of reach, too.
@@ -101,13 +112,14 @@ class Sample:
         factor = min(max(dim**2 / 3, 1), 20) if self.is_cautious else 2
         return factor * math.sqrt(dim)
 
-    def _scanned_queries(self, head: Head) -> tuple[np.ndarray, np.ndarray]:
-        """Return some of the sampled queries, and their squared distances (queries, keys) from the sampled keys."""
+    def _scanned_queries(self, head: Head) -> tuple[np.ndarray, _Pairs]:
+        """Return the points of some of the sampled queries, and their pairs with the sampled keys."""
         key_head = key_head_of(head, self.queries.points, self.keys.points)
         key_places, query_places = self._places(head)
         step = ceil_div(len(query_places), SCANNED_QUERIES)
         queries = _points_at(self.queries, head, query_places[::step])
-        return queries, self._squares(queries, _points_at(self.keys, key_head, key_places))
+        squares = self._squares(queries, _points_at(self.keys, key_head, key_places))
+        return queries, _Pairs(query_places[::step], key_places, squares)
 
     def _nearest_squares(self, queries: np.ndarray, head: Head, rank: int) -> np.ndarray:
         """Return the squared distances (n, 1) of the ``queries`` from their ``rank``-th nearest visible keys."""
@@ -128,17 +140,20 @@ class Sample:
                 smallest[:] = np.partition(candidates, rank - 1)[:rank]
         return nearest[:, -1:]
 
-    def _share_beyond_reach(self, head: Head, squares: np.ndarray, nearest: np.ndarray, margin: float) -> float:
-        """Return the share of the finite ``squares`` (queries, keys) that lie ``margin`` times as far as rows reach.
+    def _share_beyond_reach(self, head: Head, pairs: _Pairs, nearest: np.ndarray, margin: float) -> float:
+        """Return the share of the finite ``pairs`` that lie ``margin`` times as far apart as rows reach.
 
         The floor of a row is its score at the squared distance ``nearest`` (queries, 1).
         """
-        if not np.isfinite(squares).any():
+        if not np.isfinite(pairs.squares).any():
             return 0.0
-        squares = np.where(np.isfinite(squares), squares, np.nan)
+        squares = np.where(np.isfinite(pairs.squares), pairs.squares, np.nan)
         rounding = DistanceRounding.of(len(self.factors), self.keys.dtype)
         _, head_number = head
-        decay = decay_of(self.score, head_number, float(np.nanmax(squares)), rounding)
+        limit = float(np.nanmax(squares))
+        tables = self.keys.tables
+        decay = decay_of(self.score, head_number, limit, rounding) if tables is None else tables.decay(limit)
+        decay = decay.between(self.queries.classes_at(pairs.queries[:, None]), self.keys.classes_at(pairs.keys))
         thresholds = np.maximum(decay.floor_at(nearest) - self.gap, -np.finfo(np.float64).max)
         far_pairs = np.count_nonzero(squares > margin**2 * decay.reach(thresholds))
         finite_pairs = np.count_nonzero(squares >= 0)  # the others are NaN

@@ -10,7 +10,7 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..system.caches import lazy_attribute
 from .boxes import MAX_NODES, IsFar, Level, Tree, boxes_of
-from .clouds import HIDDEN, ORDINARY, SPECIAL, Cloud
+from .clouds import HIDDEN, ORDINARY, SPECIAL, Cloud, classes_at
 from .decay import DistanceRounding
 from .floors import Floors, widened
 from .reading import Resources
@@ -45,15 +45,18 @@ class _Leaves(NamedTuple):
     """Consecutive queries, in leaves that begin at ``starts``.
 
     ``rows``, ``points`` (D, n) and ``floors`` have an entry for each query. The floor of a query that is not ordinary
-    is +inf. ``boxes`` (2 D, leaves) bound the ordinary queries of each leaf. A leaf that ``has_special`` queries needs
-    all keys.
+    is +inf. No key could raise one of the ``good_floors`` by much. ``boxes`` (2 D, leaves) bound the ordinary queries
+    of each leaf, and ``widest`` is their highest class, if they have any. A leaf that ``has_special`` queries needs all
+    keys.
     """
 
     rows: np.ndarray
     points: np.ndarray
     floors: np.ndarray
+    good_floors: np.ndarray
     starts: np.ndarray
     boxes: np.ndarray
+    widest: np.ndarray | None
     has_special: np.ndarray
 
     @property
@@ -150,7 +153,8 @@ class HeadSearch:
         is_ordinary = kinds == ORDINARY
         floors = np.where(is_ordinary, self._own_floors(rows), np.inf)
         coordinates = np.ascontiguousarray(points.T)
-        poor = np.flatnonzero(floors < self._good_floor)
+        good_floors = self._good_floors(numbers)
+        poor = np.flatnonzero(floors < good_floors)
         if len(poor):
             needed_keys = self.floors.rank if self.floors.keys is None else PROBES * self.floors.rank
             level = self._tree.level_of(needed_keys)
@@ -158,13 +162,16 @@ class HeadSearch:
             nearby = self.floors.in_nodes(numbers[poor], coordinates.take(poor, axis=1), level, nodes)
             floors[poor] = np.fmax(floors[poor], nearby)
         has_special = np.logical_or.reduceat(kinds == SPECIAL, starts)
-        return _Leaves(numbers, coordinates, floors, starts, boxes_of(points, is_ordinary, starts), has_special)
+        boxes = boxes_of(points, is_ordinary, starts)
+        widest = None
+        if self.queries.classes is not None:
+            widest = np.maximum.reduceat(np.where(is_ordinary, self.queries.classes[rows.slice], 0), starts)
+        return _Leaves(numbers, coordinates, floors, good_floors, starts, boxes, widest, has_special)
 
-    @lazy_attribute
-    def _good_floor(self) -> float:
-        """A floor that no key could raise by much: a little below the best score with the heaviest weight."""
-        best = widened(self.floors.decay.best_floor + self._tree.heaviest, -1, self._rounding.dtype)
-        return max(float(best) - GOOD_FLOOR_SHARE * self.gap, -float(np.finfo(np.float64).max))
+    def _good_floors(self, rows: np.ndarray) -> np.ndarray:
+        """Return floors a little below the best score of each row with a typical key and the heaviest weight."""
+        best = widened(self.floors.decay_of(rows).best_floor + self._tree.heaviest, -1, self._rounding.dtype)
+        return np.broadcast_to(np.maximum(best - GOOD_FLOOR_SHARE * self.gap, -np.finfo(np.float64).max), len(rows))
 
     def _own_floors(self, rows: Range) -> np.ndarray:
         """Return the floor that each row gets from its own key; -inf if that key cannot serve."""
@@ -172,7 +179,8 @@ class HeadSearch:
         if not (self.is_square and self.sees_own and self.floors.rank == 1):
             return floors
         keys = rows & Range(0, self._tree.tokens)
-        floors[: len(keys)] = self.floors.decay.floor_at(np.zeros(1))
+        own = np.arange(keys.start, keys.stop)
+        floors[: len(keys)] = self.floors.decay_of(own, classes_at(self.floors.key_classes, own)).floor_at(np.zeros(1))
         if self.floors.weights is not None:
             floors[: len(keys)] += widened(self.floors.weights[keys.slice], -1, self._rounding.dtype)
         return np.fmax(floors, -np.inf)  # NaN becomes -inf
@@ -207,15 +215,19 @@ class HeadSearch:
         """Return a test by boxes: a node is far if its best score for a leaf is below the leaf's lowest threshold."""
         thresholds = self._thresholds(np.minimum.reduceat(leaves.floors, leaves.starts))
         thresholds[leaves.has_special] = -np.inf
-        reaches = self.floors.decay.reach(thresholds)
+        decay = self.floors.decay
+        reaches = decay.between(leaves.widest, None).reach(thresholds)  # for keys without weights or classes
         opposites = np.roll(leaves.boxes, len(self.factors), axis=0)
 
         def is_far(level: Level, owners: np.ndarray, nodes: np.ndarray) -> np.ndarray:
             gaps = self._tree.gaps(level, nodes, opposites.take(owners, axis=1))
-            if level.heaviest is None:
+            if level.heaviest is None and level.widest is None:
                 return gaps > reaches.take(owners)
-            weights = widened(level.heaviest.take(nodes), 1, self._rounding.dtype)
-            return gaps > self.floors.decay.reach(thresholds.take(owners) - weights)
+            scores = thresholds.take(owners)
+            if level.heaviest is not None:
+                scores -= widened(level.heaviest.take(nodes), 1, self._rounding.dtype)
+            decay_of_pairs = decay.between(classes_at(leaves.widest, owners), classes_at(level.widest, nodes))
+            return decay_of_pairs.is_below(gaps, scores)
 
         return is_far
 
@@ -226,6 +238,7 @@ class HeadSearch:
         """
         rows = self._rows_of(leaves)
         reaches = self._reaches(leaves)[rows]
+        lowest_scores = self._lowest_scores(leaves)[rows]
         points = leaves.points[:, rows]
         is_far_from_box = self._test_of_boxes(leaves)
 
@@ -235,8 +248,13 @@ class HeadSearch:
             for some in self.resources.slices(len(undecided), self.leaf * max(8, self.factors.nbytes)):
                 pairs = undecided[some.slice]
                 squares = self._tree.nearest(points.take(owners[pairs], axis=1), level, nodes[pairs])
-                # A NaN counts as far: it comes from a query that is not ordinary.
-                far[pairs] = ~(squares <= reaches.take(owners[pairs], axis=0)).any(axis=1)
+                if level.widest is None:
+                    is_near = squares <= reaches.take(owners[pairs], axis=0)
+                else:
+                    decay = self.floors.decay_of(leaves.rows[rows[owners[pairs]]], level.widest[nodes[pairs], None])
+                    is_near = ~decay.is_below(squares, lowest_scores.take(owners[pairs], axis=0))
+                # A NaN may count as far: it comes from a query that is not ordinary.
+                far[pairs] = ~is_near.any(axis=1)
             return far
 
         return is_far
@@ -250,7 +268,7 @@ class HeadSearch:
 
     def _costly(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
         """Return the leaves that have many keys, perhaps only because they are far from all or have poor floors."""
-        is_settled = np.logical_and.reduceat(leaves.floors >= self._good_floor, leaves.starts)
+        is_settled = np.logical_and.reduceat(leaves.floors >= leaves.good_floors, leaves.starts)
         return np.flatnonzero((_key_counts(leaves, runs) > self.costly_keys) & ~is_settled & ~leaves.has_special)
 
     def _refine(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
@@ -298,13 +316,16 @@ class HeadSearch:
         """Return the queries (leaves, leaf) of each leaf. A short leaf repeats its last query."""
         return leaves.starts[:, None] + np.minimum(np.arange(self.leaf), leaves.sizes[:, None] - 1)
 
-    def _reaches(self, leaves: _Leaves) -> np.ndarray:
-        """Return for each query the squared distance beyond which not even the heaviest key matters."""
-        heaviest = widened(self._tree.heaviest, 1, self._rounding.dtype)
-        return self.floors.decay.reach(self._thresholds(leaves.floors) - heaviest)
+    def _lowest_scores(self, leaves: _Leaves) -> np.ndarray:
+        """Return for each query the score, without a weight, below which not even the heaviest key matters."""
+        return self._thresholds(leaves.floors) - widened(self._tree.heaviest, 1, self._rounding.dtype)
 
-    def _merit(self, squares: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
-        return -squares if weights is None else self.floors.decay.floor_at(squares) + weights
+    def _reaches(self, leaves: _Leaves) -> np.ndarray:
+        """Return for each query the squared distance beyond which no key matters; no typical one, if they differ."""
+        return self.floors.decay_of(leaves.rows).reach(self._lowest_scores(leaves))
+
+    def _merit(self, squares: np.ndarray, weights: np.ndarray | None, widest: np.ndarray | None) -> np.ndarray:
+        return self.floors.decay.between(None, widest).merit(squares, weights)
 
     def _raise_floors(self, leaves: _Leaves, chosen: np.ndarray) -> None:
         """Raise the floors of the ``chosen`` leaves in place, from the best nodes of a beam search.

@@ -9,15 +9,17 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..scoring.expressions.long_tables import host_bytes
 from ..scoring.ranges import Range
 from ..storage import Layout, TokenSource, describe_argument
 from ..storage.sources.inputs import MASKS, Inputs
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
-from .order import Order
+from .order import Order, Scores
 from .permutation import PLACE_BYTES, PlacedRows, permuted, scatter
 from .reading import Resources, Side, each_block, identity, read_heads, stored_together
 from .scratch import ScratchFile, ScratchSource
+from .token_tables import with_tokens
 from .visibility import Visibility
 
 MAX_TOKENS = 2**31 - 1
@@ -91,7 +93,8 @@ class Sorting:
             bytes_per_key += 1
         bias_and_mask_bytes = bytes_per_key * len(self.queries.heads) * self.keys.tokens
         copy_bytes = sum(copy.size_bytes for copy in self._copies if copy.is_points or not spills)
-        return self.order_bytes + bias_and_mask_bytes + copy_bytes
+        table_bytes = 0 if self.keys.tables is None else host_bytes(self.keys.tables.score.node, self.keys.dtype)
+        return self.order_bytes + bias_and_mask_bytes + copy_bytes + table_bytes
 
     def _peak_bytes(self, *, spills: bool) -> int:
         """Return the most memory in use while the tokens are arranged and the inputs are copied."""
@@ -146,7 +149,17 @@ class Sorting:
                 source = _as_source(sorted_copy(copy.source, order, self.resources, self.spare_bytes), name)
             sources |= dict.fromkeys(copy.names, source)
         sources |= self._sorted_bias_and_mask(key_order)
-        return Order(Inputs(**sources), query_order, key_order, outputs, self.resources, self.scratch)
+        scores = self._scores(query_order, key_order)
+        return Order(Inputs(**sources), query_order, key_order, outputs, self.resources, self.scratch, scores=scores)
+
+    def _scores(self, query_order: np.ndarray, key_order: np.ndarray) -> Scores | None:
+        """Return the score in both orders, if it has tables of the tokens. There is then only one head."""
+        if self.keys.tables is None:
+            return None
+        asked = self.keys.tables.score
+        keys = key_order[0, 0]
+        queries = keys if query_order is key_order else query_order[0, 0]
+        return Scores(asked, with_tokens(asked, queries, keys))
 
     def _sorted_bias_and_mask(self, order: np.ndarray) -> dict[str, TokenSource]:
         """Return the bias and the booleans of the keys of each query head, if there are any."""

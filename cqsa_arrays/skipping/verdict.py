@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from .findings import Findings
 from .order import Order
@@ -81,6 +82,16 @@ class Verdict:
     findings: Findings | None = field(default=None, compare=False)
     points_checksum: int = 0
     version: int = VERSION
+
+    def applied_to(self, asked: Attention) -> Attention:
+        """Return what the kernels compute in place of the attention that the caller has ``asked`` for."""
+        scores = None if self.order is None else self.order.scores
+        return replace(asked, mask=self.live, score=asked.score if scores is None else scores.in_order)
+
+    def undone(self, applied: Attention) -> Attention:
+        """The inverse of ``applied_to``."""
+        scores = None if self.order is None else self.order.scores
+        return replace(applied, mask=self.asked, score=applied.score if scores is None else scores.asked)
 
     def to_dict(self) -> dict[str, Any]:
         """Return what the record of a job stores."""

@@ -260,7 +260,7 @@ def _attention_of(problem: Problem, place: Place) -> Attention:
     if not place.finished:
         return problem.attention
     if problem.skipping is not None and problem.skipping.visible is not None:
-        return replace(problem.asked, mask=problem.skipping.visible)  # the caller's mask, for the sorted tokens
+        return replace(problem.definition, mask=problem.skipping.visible)  # the caller's mask, for the sorted tokens
     return problem.asked
 
 

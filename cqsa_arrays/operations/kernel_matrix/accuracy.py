@@ -13,8 +13,10 @@ import numpy as np
 
 from ...calls.request import Pass
 from ...scoring.expressions.formula import SQUARE, evaluate
+from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance
 from ...skipping.decay import DistanceRounding, decay_of
+from ...skipping.token_tables import TokenTables
 from ...skipping.verdict import ROUNDING_BITS, WEIGHTS, Relevance
 
 # A row is in doubt if its terms add up to less than this share of its largest entry times the largest element of v.
@@ -22,6 +24,8 @@ from ...skipping.verdict import ROUNDING_BITS, WEIGHTS, Relevance
 SMALL_SHARE = 2.0**-16
 # Formulas are bounded up to this squared distance. Far beyond it they may overflow, and then have no bound.
 MAX_SQUARE = 2.0**64
+# So many entries of the diagonal are computed at once.
+DIAGONAL_ENTRIES = 1 << 13
 
 
 class Accuracy:
@@ -32,13 +36,13 @@ class Accuracy:
         score = checked.attention.score
         assert isinstance(score, Distance)
         rounding = DistanceRounding.of(checked.inputs.k.shape[3], dtype.name)
-        ceiling = float(np.exp(decay_of(score, 0, MAX_SQUARE, rounding).ceiling))
-        self._ceiling = ceiling  # bounds all entries
+        tables = TokenTables.of(score, rounding)
+        decay = decay_of(score, 0, MAX_SQUARE, rounding) if tables is None else tables.decay(MAX_SQUARE)
+        self._ceiling = float(np.exp(decay.ceiling))  # bounds all entries on which the search rests
         self._row_ceilings: np.ndarray | None = None  # closer bounds (N, 1), which cost a product
         self._diagonal = 0.0
         if checked.inputs.q is checked.inputs.k:
-            own_score, _ = evaluate(score.node, {SQUARE: 0.0, "head": score.first_head}, {})
-            self._diagonal = np.exp(own_score, dtype=np.float64).item()
+            self._diagonal = _smallest_diagonal_entry(score, 1 if tables is None else checked.inputs.k.shape[2])
 
     def may_lack_terms(self, v: Any, product: Any) -> bool:
         """Whether a ``product`` on a GPU may have ``doubtful_rows``. The host waits for this one flag only."""
@@ -75,6 +79,16 @@ class Accuracy:
         if rows is None or not (v < 0).any():
             return rows
         return self.doubtful_rows(v, multiply(np.abs(v)))
+
+
+def _smallest_diagonal_entry(score: Distance, count: int) -> float:
+    """Return the smallest of the first ``count`` entries on the diagonal; NaN if one is."""
+    smallest = np.inf
+    for some in Range(0, count).split(DIAGONAL_ENTRIES):
+        tokens = np.arange(some.start, some.stop)
+        scores, _ = evaluate(score.node, {SQUARE: 0.0, "head": score.first_head, "query": tokens, "key": tokens}, {})
+        smallest = np.minimum(smallest, scores.min())
+    return float(np.exp(smallest))
 
 
 def _largest_magnitudes(v: np.ndarray) -> Any:

@@ -165,7 +165,7 @@ class Multiplier:
         verdict = self._verdict
         order = None if verdict is None else verdict.order
         if verdict is not None:
-            checked = replace(checked, attention=replace(checked.attention, mask=verdict.live))
+            checked = replace(checked, attention=verdict.applied_to(checked.attention))
         if order is not None:
             checked = replace(checked, inputs=order.inputs)
         budget = resolve_budget(request.memory, request.options, None, (gpu,))

@@ -21,6 +21,7 @@ from ...calls.request import Pass
 from ...calls.score_faults import nan_score_advice
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
+from ...skipping.token_tables import with_tokens
 from ...storage import converted
 from ...storage.sources.inputs import Inputs
 from ...system.cupy_internals import is_out_of_memory
@@ -163,7 +164,9 @@ class Products:
             k = copy_of(k, variant.dtype.name, "y", room_bytes, self._scratch, keys)
             v = v[keys]
         request = checked.request.with_state(earlier_bytes=held_bytes + 2 * room_bytes)
-        checked = replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q)
+        score = with_tokens(checked.attention.score, np.flatnonzero(rows), np.flatnonzero(keys))
+        attention = replace(checked.attention, score=score)
+        checked = replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q, attention=attention)
         if checked.gpus and rows.mean() <= MAX_UNCHECKED_SHARE:  # so the GPU keeps the points for the next product
             checked = replace(checked, request=replace(request, memory=None), gpus=(), device="cpu")
         else:

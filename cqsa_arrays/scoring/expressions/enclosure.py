@@ -36,7 +36,10 @@ class Enclosure(NamedTuple):
 
 @np.errstate(all="ignore")
 def enclose(node: Node, variables: Mapping[str, Enclosure], dtype: str) -> Enclosure:
-    """Return bounds on a formula in the arithmetic ``dtype``. The index of each table must be a single number.
+    """Return bounds on a formula in the arithmetic ``dtype``.
+
+    For a table of the queries or keys, the variable "query" or "key" bounds its entries. The index of any other table
+    must be a single number.
 
     >>> low, high, may_be_nan = enclose(("sqrt", ("subtract", 5.0, "x")), {"x": Enclosure(1.0, 9.0)}, "float32")
     >>> float(low), round(float(high), 4), bool(may_be_nan)
@@ -56,6 +59,9 @@ def _enclose(node: Node, variables: Mapping[str, Enclosure], dtype: str, constan
     match node:
         case str():
             return variables[node]
+        case ("table", "query" | "key" as index, _):
+            low, high, may_be_nan = variables[index]
+            return Enclosure(_rounded(low, constant_dtype), _rounded(high, constant_dtype), may_be_nan)
         case ("table", index, table):
             position = _enclose(index, variables, dtype, constant_dtype).low
             return _constant(float(table.at(position)), constant_dtype)
@@ -108,8 +114,12 @@ def _rounded_up(bound: Array, dtype: str) -> Array:
 
 
 def _constant(number: float, dtype: str) -> Enclosure:
-    rounded = np.float64(np.dtype(dtype).type(number))
+    rounded = _rounded(number, dtype)
     return Enclosure(rounded, rounded)
+
+
+def _rounded(numbers: Array, dtype: str) -> Array:
+    return np.float64(np.dtype(dtype).type(numbers))
 
 
 def _negative(a: Enclosure) -> Enclosure:

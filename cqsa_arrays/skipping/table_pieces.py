@@ -1,0 +1,105 @@
+"""Bounds on a formula with tables, for each pair of bins and each *piece*: a range of squared distances.
+
+Fine pieces at all distances, as ``decay.py`` has them, would take too long for so many bins. So the pieces begin wide,
+and only those are split in which some score falls.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from ..scoring.expressions.enclosure import Enclosure
+from ..scoring.expressions.formula import SQUARE
+from ..scoring.expressions.tree import Node
+from ..scoring.ranges import Range
+from .decay import PIECES_AT_ONCE, DistanceRounding, score_bounds
+
+# A *step* of the squared distance is the narrowest piece. Each power of 2 has 2**STEP_BITS of them.
+STEP_BITS = 3
+OCTAVE_STEPS = 1 << STEP_BITS
+_SHIFT = np.finfo(np.float64).nmant - STEP_BITS
+_EXPONENT_BIAS = 1023
+# A score that falls by less than this in each octave is like a power of the distance, and leaves nothing to skip.
+GENTLE_FALL = 2.0
+
+
+class _Split(NamedTuple):
+    """Up to ``most`` pieces of ``steps`` are split into ``parts``, unless all their scores have fallen by ``depth``."""
+
+    steps: int
+    parts: int
+    depth: float
+    most: int
+
+
+_SPLITS = (_Split(16 * OCTAVE_STEPS, 16, 2.0**40, 8), _Split(OCTAVE_STEPS, OCTAVE_STEPS, 2.0**14, 48))
+MAX_PIECES = 2048 * OCTAVE_STEPS // _SPLITS[0].steps + sum(split.most * (split.parts - 1) for split in _SPLITS)
+
+
+class Pieces(NamedTuple):
+    """The ``floors`` and ``ceilings`` (pieces, pairs of bins) of a score. Piece i begins at the step ``edges[i]``.
+
+    The last edge is that of the squares that overflow. Piece 0 also holds all smaller squares.
+    """
+
+    edges: np.ndarray
+    floors: np.ndarray
+    ceilings: np.ndarray
+
+    @property
+    def starts(self) -> np.ndarray:
+        """The smallest squared distance of each piece."""
+        return np.append(0, _square_at(self.edges[1:-1]))
+
+
+def steps_of(squares: np.ndarray) -> np.ndarray:
+    """Return the step of each squared distance. NaN lies beyond all others."""
+    return np.abs(squares, dtype=np.float64).view(np.int64) >> _SHIFT
+
+
+def _square_at(steps: np.ndarray) -> np.ndarray:
+    return (steps << _SHIFT).view(np.float64)
+
+
+@np.errstate(all="ignore")
+def pieces_of(node: Node, variables: dict[str, Enclosure], pairs: int, rounding: DistanceRounding) -> Pieces:
+    """Bound a formula at all distances. Its other ``variables`` have an element for each of the ``pairs`` of bins."""
+    info = np.finfo(rounding.dtype)
+    first = (info.minexp + _EXPONENT_BIAS) * OCTAVE_STEPS
+    last = (info.maxexp + _EXPONENT_BIAS) * OCTAVE_STEPS
+
+    def bound(pieces: Pieces, numbers: np.ndarray) -> None:
+        """Set the bounds of the pieces with these ``numbers``."""
+        lows = rounding.lowered(pieces.starts)
+        highs = rounding.raised(_square_at(pieces.edges[1:]))
+        for some in Range(0, len(numbers)).split(max(1, 4 * PIECES_AT_ONCE // pairs)):
+            chosen = numbers[some.slice]
+            squares = Enclosure(lows[chosen, None], highs[chosen, None])
+            floors, ceilings = score_bounds(node, {**variables, SQUARE: squares}, rounding.dtype)
+            pieces.floors[chosen] = floors
+            pieces.ceilings[chosen] = ceilings
+
+    edges = np.append(np.arange(first, last, _SPLITS[0].steps, dtype=np.int64), last)
+    pieces = Pieces(edges, np.empty((len(edges) - 1, pairs)), np.empty((len(edges) - 1, pairs)))
+    bound(pieces, np.arange(len(edges) - 1))
+    for split in _SPLITS:
+        steep = _steep_pieces(pieces, split)
+        inner_edges = pieces.edges[steep, None] + np.arange(1, split.parts) * (split.steps // split.parts)
+        edges = np.sort(np.append(pieces.edges, inner_edges))
+        parents = pieces.edges.searchsorted(edges[:-1], "right") - 1
+        pieces = Pieces(edges, pieces.floors[parents], pieces.ceilings[parents])
+        bound(pieces, np.flatnonzero(np.isin(parents, steep)))
+    return pieces
+
+
+def _steep_pieces(pieces: Pieces, split: _Split) -> np.ndarray:
+    """Return the pieces to ``split``: those on both sides of an edge at which a bound that still matters jumps."""
+    max_fall = 1 + GENTLE_FALL * split.steps / OCTAVE_STEPS
+    jumps = (abs(np.diff(pieces.floors, axis=0)) > max_fall) | (abs(np.diff(pieces.ceilings, axis=0)) > max_fall)
+    peaks = pieces.floors.max(axis=0)
+    matters = (pieces.ceilings > peaks - split.depth) & (pieces.ceilings < np.inf) | (pieces.floors > peaks - split.depth)
+    is_steep_edge = (jumps & matters[:-1]).any(axis=1)
+    is_steep = np.append(is_steep_edge, False) | np.append(False, is_steep_edge)
+    return np.flatnonzero(is_steep & (np.diff(pieces.edges) == split.steps))[: split.most]

@@ -1,0 +1,272 @@
+"""Scores with a table of the queries or of the keys, such as a radius for each point.
+
+The tokens whose entries share a bin form a *class*. Classes are numbered by how far their scores reach, and an upper
+bound for a class also holds for all lower ones. So the highest class of a group of tokens, its *widest*, stands for
+the whole group.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+
+from ..scoring.expressions.enclosure import Enclosure
+from ..scoring.expressions.tree import Node, Table, nodes_of
+from ..scoring.ranges import Range
+from ..scoring.scores.score import Score
+from ..system.caches import lazy_attribute
+from .bins import NO_BINS, SAMPLE_ENTRIES, SPECIAL_EDGES, Bins, bins_of
+from .decay import Decay, DistanceRounding
+from .errors import NoSkipping
+from .table_pieces import MAX_PIECES, Pieces, pieces_of, steps_of
+
+AXES = ("query", "key")
+# The bins of a formula's only table.
+MAX_BINS = 64
+# With two tables, each pair of bins needs bounds. There is one pair for this many tokens, within these limits.
+TOKENS_PER_PAIR = 512
+MIN_BINS_OF_TWO, MAX_BINS_OF_TWO = 16, 48
+# Classes are numbered by the distance at which their scores have fallen by this much, which is a usual gap.
+USUAL_GAP = 45
+
+
+class Classes(NamedTuple):
+    """The class ``of_tokens``, as uint8, the ``typical`` class, and the distance that each class ``reaches``.
+
+    The reaches are estimates, for typical tokens on the other side. A token whose reach is infinite is special.
+    """
+
+    of_tokens: np.ndarray
+    typical: int
+    reaches: np.ndarray
+
+    @property
+    def ordinary_count(self) -> int:
+        """The number of classes that are not special."""
+        return int(self.reaches.searchsorted(np.inf))
+
+    def are_special(self, tokens: Range) -> np.ndarray:
+        return self.of_tokens[tokens.slice] >= self.ordinary_count
+
+
+class _Bounds(NamedTuple):
+    """The classes by axis, and ``pieces`` for each pair of classes. The class of the key varies fastest."""
+
+    classes: dict[str, Classes]
+    pieces: Pieces
+
+
+def token_tables_of(node: Node) -> dict[str, Table]:
+    """Return the tables of a formula by their index. Raises NoSkipping if the tokens count in any other way."""
+    tables: dict[str, Table] = {}
+    for _, index, table in nodes_of(node, "table"):
+        if index in AXES and tables.setdefault(index, table) != table:
+            raise NoSkipping(f"a score function with several tables of the {index} has no bound")
+    if _uses_an_index(node):
+        raise NoSkipping("a score function of the query's or the key's index has no bound")
+    return tables
+
+
+def _uses_an_index(node: Node) -> bool:
+    """Whether the query or the key occurs other than as the index of a table."""
+    match node:
+        case ("table", "query" | "key", _):
+            return False
+        case (_, *arguments):
+            return any(map(_uses_an_index, arguments))
+    return node in AXES
+
+
+def with_tokens(score: Score, queries: np.ndarray, keys: np.ndarray) -> Score:
+    """Return the score of the ``queries`` and ``keys`` with these indices, which are then counted from 0."""
+    tables = token_tables_of(score.node)
+    if not tables:
+        return score
+    new_tables = {}
+    if "query" in tables:
+        new_tables["query"] = tables["query"].permuted(queries)
+    if "key" in tables:
+        is_shared = keys is queries and tables["key"] == tables.get("query")
+        new_tables["key"] = new_tables["query"] if is_shared else tables["key"].permuted(keys)
+
+    def rebuilt(node: Node) -> Node:
+        match node:
+            case ("table", "query" | "key" as index, _):
+                return "table", index, new_tables[index]
+            case (operation, *arguments):
+                return operation, *map(rebuilt, arguments)
+        return node
+
+    return replace(score, formula=rebuilt(score.node))
+
+
+@dataclass(frozen=True)
+class TokenTables:
+    """The ``tables`` of the ``score`` of a single head, by their index. Nothing is computed until it is needed."""
+
+    score: Score
+    tables: dict[str, Table]
+    rounding: DistanceRounding
+
+    @classmethod
+    def of(cls, score: Score, rounding: DistanceRounding) -> TokenTables | None:
+        """Return None if the score has no tables of the tokens. Raises NoSkipping."""
+        tables = token_tables_of(score.node)
+        return cls(score, tables, rounding) if tables else None
+
+    @property
+    def size_bytes(self) -> int:
+        """A bound on the memory of the classes, in both orders, and of four arrays of bounds."""
+        pairs = (self._bin_count + len(SPECIAL_EDGES) // 2) ** len(self.tables)
+        return 2 * sum(map(len, self.tables.values())) + 4 * 8 * MAX_PIECES * pairs
+
+    def classes(self, axis: str) -> Classes | None:
+        """Return the classes of the "query" or "key" ``axis``; None if it has no table."""
+        return self._bounds.classes[axis] if axis in self.tables else None
+
+    def decay(self, limit: float) -> TableDecay:
+        """Return the bounds of typical tokens, whose squared distances are at most ``limit``."""
+        queries, keys = (self._bounds.classes[axis] for axis in AXES)
+        pieces = self._bounds.pieces
+        count = len(pieces.floors)
+        # The steps beyond the last piece get one more, which has no floor.
+        piece_of_step = np.arange(count + 1).repeat(np.diff(pieces.edges[1:], prepend=0, append=pieces.edges[-1] + 1))
+        floors = np.vstack([pieces.floors, np.full_like(pieces.floors[0], -np.inf)])
+
+        count = min(count, int(piece_of_step.take(steps_of(np.array(limit)), mode="clip")) + 1)
+        ceilings = pieces.ceilings[:count].reshape(count, len(queries.reaches), len(keys.reaches)).copy()
+        np.maximum.accumulate(ceilings[::-1], axis=0, out=ceilings[::-1])  # for all farther distances
+        np.maximum.accumulate(ceilings, axis=1, out=ceilings)  # and for all lower classes
+        np.maximum.accumulate(ceilings, axis=2, out=ceilings)
+        return TableDecay(
+            piece_of_step=piece_of_step,
+            floors=floors,
+            running_floors=np.minimum.accumulate(floors),
+            best_floors=floors.max(axis=0),
+            ceilings=ceilings.reshape(count, -1),
+            reaches=np.concatenate([[-1], pieces.starts[1:count], [np.inf]]),
+            highest=float(ceilings[0, : queries.ordinary_count, : keys.ordinary_count].max(initial=-np.inf)),
+            key_classes=len(keys.reaches),
+            queries=queries.typical,
+            keys=keys.typical,
+        )
+
+    @property
+    def _bin_count(self) -> int:
+        if len(self.tables) == 1:
+            return MAX_BINS
+        tokens = sum(map(len, self.tables.values()))
+        return min(max(math.isqrt(tokens // TOKENS_PER_PAIR), MIN_BINS_OF_TWO), MAX_BINS_OF_TWO)
+
+    @lazy_attribute
+    def _bounds(self) -> _Bounds:
+        of_queries, of_keys = (
+            bins_of(self.tables[axis].numbers, self._bin_count) if axis in self.tables else NO_BINS for axis in AXES
+        )
+        pairs = np.arange(len(of_queries.counts) * len(of_keys.counts)).reshape(len(of_queries.counts), -1)
+        query_bins, key_bins = np.indices(pairs.shape).reshape(2, -1)
+        head = np.float64(self.score.first_head)
+        variables = {
+            "query": Enclosure(*(field[query_bins] for field in of_queries.entries)),
+            "key": Enclosure(*(field[key_bins] for field in of_keys.entries)),
+            "head": Enclosure(head, head),
+        }
+        pieces = pieces_of(self.score.node, variables, pairs.size, self.rounding)
+
+        queries, query_order = _as_classes(of_queries, _of_pairs(pieces, pairs[:, of_keys.middle]))
+        keys, key_order = _as_classes(of_keys, _of_pairs(pieces, pairs[of_queries.middle]))
+        return _Bounds({"query": queries, "key": keys}, _of_pairs(pieces, pairs[query_order][:, key_order].ravel()))
+
+
+def _of_pairs(pieces: Pieces, pairs: np.ndarray) -> Pieces:
+    return Pieces(pieces.edges, pieces.floors.take(pairs, axis=1), pieces.ceilings.take(pairs, axis=1))
+
+
+def _as_classes(bins: Bins, pieces: Pieces) -> tuple[Classes, np.ndarray]:
+    """Return the classes of ``bins``, which have these bounds, and the bin of each class. The bins are used up."""
+    peaks = pieces.floors.max(axis=0)
+    finite_peaks = np.sort(peaks[np.isfinite(peaks)])
+    threshold = finite_peaks[len(finite_peaks) // 2] - USUAL_GAP if len(finite_peaks) else -np.finfo(np.float64).max
+    # The first piece from the peak on in which the score is low. It may rise again where a formula overflows.
+    is_low = (pieces.ceilings < threshold) & (np.arange(len(pieces.floors))[:, None] >= pieces.floors.argmax(axis=0))
+    reaches = np.where(is_low.any(axis=0), np.sqrt(pieces.starts[is_low.argmax(axis=0)]), np.inf)
+
+    order = np.lexsort((peaks, reaches))
+    class_of_bin = order.argsort().astype(np.uint8)
+    for some in Range(0, len(bins.of_tokens)).split(SAMPLE_ENTRIES):
+        bins.of_tokens[some.slice] = class_of_bin.take(bins.of_tokens[some.slice])
+    return Classes(bins.of_tokens, int(class_of_bin[bins.middle]), reaches[order]), order
+
+
+@dataclass(frozen=True)
+class TableDecay(Decay):
+    """Bounds between the classes ``queries`` and ``keys``, which broadcast with the arguments of the methods.
+
+    ``floors``, ``running_floors`` and ``ceilings`` have a row for each piece, and a column for each pair of classes.
+    Entry n of ``reaches`` is the reach if only the first n pieces can attain a score.
+    """
+
+    piece_of_step: np.ndarray
+    floors: np.ndarray
+    running_floors: np.ndarray
+    best_floors: np.ndarray
+    ceilings: np.ndarray
+    reaches: np.ndarray
+    highest: float
+    key_classes: int
+    queries: np.ndarray | int
+    keys: np.ndarray | int
+
+    is_monotonic = False
+
+    def between(self, queries: np.ndarray | None, keys: np.ndarray | None) -> TableDecay:
+        return replace(
+            self, queries=self.queries if queries is None else queries, keys=self.keys if keys is None else keys
+        )
+
+    @lazy_attribute
+    def _pairs(self) -> np.ndarray:
+        return np.multiply(self.queries, self.key_classes, dtype=np.intp) + self.keys
+
+    @property
+    def best_floor(self) -> np.ndarray:
+        return self.best_floors.take(self._pairs)
+
+    @property
+    def ceiling(self) -> float:
+        return self.highest
+
+    def _at(self, bounds: np.ndarray, pieces: np.ndarray) -> np.ndarray:
+        return bounds.take(pieces * bounds.shape[1] + self._pairs)
+
+    def _pieces_of(self, squares: np.ndarray) -> np.ndarray:
+        return self.piece_of_step.take(steps_of(squares), mode="clip")
+
+    def floor_at(self, squares: np.ndarray) -> np.ndarray:
+        return self._at(self.floors, self._pieces_of(squares))
+
+    def floor_within(self, squares: np.ndarray) -> np.ndarray:
+        return self._at(self.running_floors, self._pieces_of(squares))
+
+    def ceiling_from(self, squares: np.ndarray) -> np.ndarray:
+        """Return upper bounds on the scores at these and all larger squared distances, also for lower classes."""
+        return self._at(self.ceilings, np.minimum(self._pieces_of(squares), len(self.ceilings) - 1))
+
+    def is_below(self, squares: np.ndarray, scores: np.ndarray) -> np.ndarray:
+        return self.ceiling_from(squares) < scores
+
+    def merit(self, squares: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
+        ceilings = self.ceiling_from(squares)
+        return ceilings if weights is None else ceilings + weights
+
+    def reach(self, scores: np.ndarray) -> np.ndarray:
+        # Count the pieces that can attain the scores, by bisection. The ceilings fall from piece to piece.
+        pieces = len(self.ceilings)
+        counts = np.zeros(np.broadcast_shapes(np.shape(scores), self._pairs.shape), np.intp)
+        for bit in reversed(range(pieces.bit_length())):
+            tried = np.minimum(counts + (1 << bit), pieces)
+            counts = np.where(self._at(self.ceilings, tried - 1) < scores, counts, tried)
+        return self.reaches.take(counts)
