@@ -2,15 +2,16 @@
 
 This looks at the finished result, and not at what a run reads, because a job may take many runs and processes. It reads
 the result once if an input has a fill value or a mask or is patches, or if the score is a formula. A single run that
-has written no NaN to a disk saves that. It reads the inputs only if the result has NaN. If q is patches with a
-``fill``, its missing cells are NaN on purpose, and do not count.
+has written no NaN to a disk saves that. It reads the inputs only if the result has NaN: up to their first
+missing value, and k and v at most once more to choose the advice. If q is patches with a ``fill``, its missing cells
+are NaN on purpose, and do not count.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any, NamedTuple
 
@@ -18,6 +19,7 @@ import numpy as np
 
 from ..engine import Inputs
 from ..engine.missing_rows import missing_queries
+from ..planner.protocols import Blocked
 from ..scoring.ranges import Range
 from ..storage import Argument, DiskArray, Layout, TokenSource, describe_argument, is_on_gpu
 from ..storage.base.chunk_grid import ChunkGrid
@@ -33,18 +35,13 @@ from ..storage.sources.inputs import MASKS
 from ..storage.sources.stored_array import JOINED
 from ..system.errors import CqsaError
 from .arguments import max_threads
+from .gap_advice import FILL_ADVICE, REPLACE_ADVICE, KeyGaps, Spread, gap_advice
 from .grids import has_same_cells
 from .options import Options
 from .request import Pass
 from .score_faults import nan_score_advice
 
 logger = logging.getLogger("cqsa_arrays")
-
-MASK_ADVICE = "To leave them out, hide their keys with a mask"
-FILL_ADVICE = (
-    "They spoil every patch that contains them. To leave them out, pass patches(..., fill=NUMBER) as q and k, or --fill"
-    " NUMBER to the command, with a typical value of the cells"
-)
 
 
 class FilledInput(NamedTuple):
@@ -58,6 +55,7 @@ class FilledInput(NamedTuple):
     names: list[str]
     options: Options
     scratch: str | None = None  # the folder for temporary files
+    can_be_hidden: bool = True  # the operation takes mask arrays
 
 
 def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
@@ -65,10 +63,12 @@ def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
     inputs = []
     for checked in passes:
         request = checked.request
+        can_be_hidden = not isinstance(request.reduction, Blocked)  # as layers and linear attention are
         for name, source in checked.inputs.named.items():
             if name not in MASKS and _may_spread_nan(checked, name):
+                array = request.arguments[name]
                 scratch = source.innermost.scratch
-                inputs.append(FilledInput(request.arguments[name], source.layout, [name], request.options, scratch))
+                inputs.append(FilledInput(array, source.layout, [name], request.options, scratch, can_be_hidden))
     return inputs
 
 
@@ -116,8 +116,7 @@ def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], input
             return
         gaps = _gaps(filled)
         if gaps:
-            spoils_patches = any(gap.input.array.is_patches and {"q", "k"} & {*gap.input.names} for gap in gaps)
-            advice = FILL_ADVICE if spoils_patches else MASK_ADVICE
+            advice = _advice([gap.input for gap in gaps])
             places = "; ".join(map(str, gaps))
             logger.warning("the result has NaN, and missing values were read as NaN (%s). %s", places, advice)
 
@@ -157,6 +156,56 @@ def _gaps(inputs: Iterable[FilledInput]) -> list[_Gap]:
         if place is not None:
             gaps.append(_Gap(filled, place))
     return gaps
+
+
+def _advice(inputs: Sequence[FilledInput]) -> str:
+    """Return the remedies for the missing values that each of these ``inputs`` has."""
+    by_name = {name: filled for filled in inputs for name in filled.names}
+    if any(filled.array.is_patches for name, filled in by_name.items() if name in ("q", "k")):
+        return FILL_ADVICE
+    if not all(filled.can_be_hidden for filled in inputs):
+        return REPLACE_ADVICE
+    keys = None
+    values = None
+    if "k" in by_name:
+        keys = _key_gaps(by_name["k"], _spread_in_keys)
+    if "v" in by_name and "k" not in by_name["v"].names:
+        values = _key_gaps(by_name["v"], _spread_in_values)
+    return gap_advice(by_name, keys, values)
+
+
+def _key_gaps(filled: FilledInput, find_spread: Callable[[TokenSource], Spread]) -> KeyGaps:
+    with closing(filled.array.matched(filled.layout).tokens()) as source:
+        source.use_scratch(filled.scratch)
+        entries, heads, _, _ = source.shape
+        return KeyGaps(find_spread(source), entries, heads, filled.array.is_patches)
+
+
+def _spread_in_keys(source: TokenSource) -> Spread:
+    """Read k up to its first complete token. A key with any gap has no score."""
+    for is_missing in _nan_flags(source):
+        if not is_missing.any(axis=-1).all():
+            return Spread.SOME_TOKENS
+    return Spread.ALL_TOKENS
+
+
+def _spread_in_values(source: TokenSource) -> Spread:
+    """Read v up to its first token that has both gaps and values."""
+    spread = Spread.ALL_TOKENS
+    for is_missing in _nan_flags(source):
+        if (is_missing != is_missing[..., :1]).any():
+            return Spread.UNEVEN
+        if not is_missing.all():
+            spread = Spread.SOME_TOKENS
+    return spread
+
+
+def _nan_flags(source: TokenSource) -> Iterator[np.ndarray]:
+    """Yield flags for the elements of ``source`` that are NaN, in small blocks of whole tokens."""
+    for _, block in _blocks(source):
+        with np.errstate(invalid="ignore"):  # signaling NaN
+            is_nan = np.isnan(block)
+        yield is_nan
 
 
 def missing_places(inputs: Iterable[FilledInput]) -> str:
