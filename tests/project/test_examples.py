@@ -39,13 +39,25 @@ def check_gpu_against_cpu(printed: str) -> None:
     assert re.findall(r", (\w+)\nPASSED", printed) == ["float64", "float32", "float16", "bfloat16"]
 
 
-CHECKS = {"cqs_divide": check_cqs_divide, "gpu_against_cpu": check_gpu_against_cpu}
+def check_adaptive_density(printed: str) -> None:
+    """The adaptive estimate is close to the true density, and much closer than the fixed one."""
+    fixed, adaptive = map(float, re.findall(r"mean relative error (\S+)", printed))
+    assert adaptive < 0.2
+    assert 1.3 * adaptive < fixed < 0.4
+
+
+CHECKS = {
+    "adaptive_density": check_adaptive_density,
+    "cqs_divide": check_cqs_divide,
+    "gpu_against_cpu": check_gpu_against_cpu,
+}
+ARGUMENTS = {"adaptive_density": ["15000"]}
 
 
 @pytest.mark.slow
 @by_example
 def test_runs_without_a_screen_and_leaves_only_its_picture(path: Path, tmp_path: Path) -> None:
-    command = [sys.executable, "-W", "error", str(path)]
+    command = [sys.executable, "-W", "error", str(path), *ARGUMENTS.get(path.stem, [])]
     variables = environment(MPLBACKEND="agg")
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
