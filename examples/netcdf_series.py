@@ -45,6 +45,8 @@ for month, part in measured.groupby("time.month"):
 # %%
 # A pattern joins the files in time. Each is unpacked as it is read, and its missing values become NaN. A single NaN
 # among the values would reach every row of the result, so first make a mask of the hours that are complete.
+# One mask is enough, because these stations fail together. Otherwise
+# :doc:`give each station its own <../guide/kernel-regression>`.
 
 time = f"{folder}/month-*.nc:/time"
 temperature = f"{folder}/month-*.nc:/temperature"
