@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
@@ -17,6 +18,7 @@ from ..system.arithmetic import ceil_div, round_up
 from ..system.maps import allocate
 from .clouds import HIDDEN, KINDS, ORDINARY, SPECIAL, UNDEFINED, kinds_of
 from .reading import HAS_NAN_POINT, Head, Resources, Side, read_block
+from .tiers import Tiers
 from .visibility import Visibility
 
 # Points in a leaf of the tree. Its larger nodes are whole panels of the CPU kernel, and whole tiles of a GPU.
@@ -120,24 +122,34 @@ class Arranger:
 
         ``is_ordinary`` has a flag for each group. The flagged groups are sorted in space; the others keep their order.
         """
+        slices = self.resources.slices(side.tokens, token_bytes=8)  # an int64 index for each token
+        sharing_sides = (self.queries, self.keys) if self.is_square else (side,)
+        classes = [sharing.classes for sharing in sharing_sides if sharing.classes is not None]
+        tiers = Tiers(classes, len(self.factors), slices) if classes else None
         for head in side.heads:
             groups = arrangement.order[head]
             sizes = arrangement.group_sizes[head]
-            slices = self.resources.slices(side.tokens, token_bytes=8)  # an int64 index for each token
             for some in slices:
                 sizes += np.bincount(groups[some.slice], minlength=GROUPS)
-            borders = np.append(0, np.cumsum(sizes)).tolist()
 
-            # List the tokens group by group.
-            entries = allocate(side.tokens, np.int64)
-            for group in np.flatnonzero(sizes):
-                end = borders[group]
+            # List the tokens group by group, and within a group tier by tier.
+            tier_count = 1
+            if tiers is not None:
+                tier_count = tiers.count
                 for some in slices:
-                    members = np.flatnonzero(groups[some.slice] == group) + some.start
+                    groups[some.slice] = groups[some.slice] * tier_count + tiers.at(some)
+            entries = allocate(side.tokens, np.int64)
+            to_sort = []
+            end = 0
+            for group, tier in product(np.flatnonzero(sizes), range(tier_count)):
+                start = end
+                for some in slices:
+                    members = np.flatnonzero(groups[some.slice] == group * tier_count + tier) + some.start
                     entries[end : end + len(members)] = members
                     end += len(members)
+                if is_ordinary[group]:
+                    to_sort.append(Range(start, end))
 
-            to_sort = [Range(borders[group], borders[group + 1]) for group in np.flatnonzero(is_ordinary)]
             points = all_points(side, head, self.resources)
             sort_in_space(entries, points, to_sort, self.factors, self.resources, counts_from_lowest=False)
             arrangement.order[head] = entries

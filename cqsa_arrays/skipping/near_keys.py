@@ -60,7 +60,7 @@ class Settings(NamedTuple):
     def from_record(cls, stored: Mapping[str, Any]) -> Settings | None:
         leaf, *probes = stored["parameters"]
         is_known = (stored.get("method"), *probes) in ((SORTED, PROBES), (SORTED,), (STORED,))
-        if not (is_known and 0 < leaf // CPU_LEAF <= MAX_TOKENS):
+        if not (is_known and CPU_LEAF // 2 <= leaf <= CPU_LEAF * MAX_TOKENS):
             return None
         return cls(stored["method"] == SORTED, leaf, bool(probes))
 

@@ -194,11 +194,12 @@ class PointPass(FirstPass):
     @property
     def _first_leaf(self) -> int:
         """The number of queries in a leaf with which the search begins."""
-        # Smaller leaves leave fewer pairs, but take longer to search. That pays for a plan that runs many times.
-        is_reused = self.expected_runs > 1
+        # Smaller leaves leave fewer pairs, but take longer to search. That pays for a plan that runs many times, and
+        # for a formula with tables, whose pairs are costly.
+        gains_by_halving = self.expected_runs > 1 or self.keys.tables is not None
         # A leaf must fill a panel of the kernel. Those of the CPU have half the rows in float64.
         has_half_panels = not self.on_gpu and self.keys.dtype == "float64"
-        return first_leaf(self.queries.tokens, on_gpu=self.on_gpu, is_halved=is_reused and has_half_panels)
+        return first_leaf(self.queries.tokens, on_gpu=self.on_gpu, is_halved=gains_by_halving and has_half_panels)
 
     @property
     def _can_afford_probes(self) -> bool:

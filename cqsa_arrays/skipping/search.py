@@ -137,6 +137,10 @@ class HeadSearch:
         starts = np.union1d(np.arange(0, len(rows), self.leaf), borders - rows.start)
         leaves = self._leaves(rows, points, kinds, starts)
         visible_leaves = np.flatnonzero(np.logical_or.reduceat(kinds != HIDDEN, starts))
+        if self.floors.key_classes is not None:  # in a tree of several tiers, a row often misses its home
+            unsettled = self._unsettled(leaves)
+            if len(unsettled):
+                self._raise_floors(leaves, unsettled)
         runs = self._live_runs(visible_leaves, self._test_of_boxes(leaves), MAX_NODES)
         runs = self._refine(leaves, runs)
         runs = _with_empty_runs(runs, len(starts))
@@ -266,10 +270,15 @@ class HeadSearch:
         runs = [self._tree.live_runs(leaves[some.slice], is_far, lowest, max_nodes) for some in slices]
         return np.hstack([np.zeros((3, 0), np.intp), *runs])
 
+    def _unsettled(self, leaves: _Leaves) -> np.ndarray:
+        """Return the leaves that better floors may help."""
+        is_settled = np.logical_and.reduceat(leaves.floors >= leaves.good_floors, leaves.starts)
+        return np.flatnonzero(~is_settled & ~leaves.has_special)
+
     def _costly(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
         """Return the leaves that have many keys, perhaps only because they are far from all or have poor floors."""
-        is_settled = np.logical_and.reduceat(leaves.floors >= leaves.good_floors, leaves.starts)
-        return np.flatnonzero((_key_counts(leaves, runs) > self.costly_keys) & ~is_settled & ~leaves.has_special)
+        unsettled = self._unsettled(leaves)
+        return unsettled[_key_counts(leaves, runs)[unsettled] > self.costly_keys]
 
     def _refine(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
         """Return ``runs`` with fewer keys for the costly leaves: by better floors, and then by testing each query."""
