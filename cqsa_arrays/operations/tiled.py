@@ -10,7 +10,7 @@ from ..kernels.cuda.capabilities import MAX_MULTIPROCESSORS
 from ..kernels.cuda.mask_tiling import MaskTiling, PairExtent, kernel_attention, tile_table_bytes
 from ..kernels.cuda.parts import resident_pairs
 from ..kernels.cuda.score import layout_of
-from ..kernels.cuda.tiled.call import max_parts
+from ..kernels.cuda.tiled.call import TILED_STREAMS, max_parts
 from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
 from ..planner import Problem
 from ..planner.buffers import device_tiling, keys_at_once, mask_buffers
@@ -34,7 +34,6 @@ else:
     tiled_launches = LazyModule("..engine.cuda.tiled", __package__)
     self_test = LazyModule("..kernels.cpu.self_test", __package__)
 
-_STREAMS = 2  # each compute stream has its own slot of a buffer
 _transposed = plan_cache(maxsize=4)(Attention.transposed)  # the planner asks for each candidate
 
 
@@ -54,7 +53,9 @@ def _bounds(problem: Problem, sizes: Residency) -> Buffer:
     heads = max(sizes.query_heads, sizes.key_heads)  # if keys own the rows, the plan swaps these names
     launch_heads = heads if mask.shares_launches and not _saves_bounds(sizes) else 1
     shape = slot_shape(mask, launch_heads, max(problem.query_heads, problem.key_heads), sizes.query_chunk)
-    return Buffer("bounds", "bounds of the rows", MEMORY, (_STREAMS if bounded_layers(mask) else 0, *shape), "int64")
+    return Buffer(
+        "bounds", "bounds of the rows", MEMORY, (TILED_STREAMS if bounded_layers(mask) else 0, *shape), "int64"
+    )
 
 
 def _tiling(problem: Problem, sizes: Residency) -> MaskTiling | None:
@@ -77,8 +78,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         attention = _attention(problem)
         rows = sizes.query_chunk
         heads = max(sizes.query_heads, sizes.key_heads)  # if keys own the rows, the plan swaps these names
-        numbers = layout_of(attention, heads, problem.head_dim).ends[-1]  # the parameters of the score and the bias
-        number_slots = _STREAMS if numbers else 0
+        numbers = layout_of(attention, heads, problem.head_dim).size(TILED_STREAMS)  # see ``ScoreMemory``
 
         # One buffer holds either the weights that slices of long gradients share, or top-k's states of divided keys.
         kept_bytes = self._kept_bytes(problem, sizes)
@@ -90,8 +90,8 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
             room_bytes = aligned(self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
         return (
             *mask_buffers(_bounds(problem, sizes), _tiling(problem, sizes)),
-            Buffer("numbers", "numbers of the scores", MEMORY, (number_slots, 1, numbers), problem.compute_dtype),
-            Buffer("room", room_term, MEMORY, (_STREAMS if room_bytes else 0, room_bytes), "uint8"),
+            Buffer("numbers", "numbers of the scores", MEMORY, (1 if numbers else 0, numbers), problem.compute_dtype),
+            Buffer("room", room_term, MEMORY, (TILED_STREAMS if room_bytes else 0, room_bytes), "uint8"),
         )
 
     def table_bytes(self, problem: Problem, sizes: Residency) -> int:
@@ -99,7 +99,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         mask = attention.mask
         heads = max(sizes.query_heads, sizes.key_heads)  # if keys own the rows, the plan swaps these names
         entry_heads = max(problem.query_heads, problem.key_heads)
-        number_bytes = layout_of(attention, heads, problem.head_dim).ends[-1] * problem.compute_itemsize
+        number_bytes = layout_of(attention, heads, problem.head_dim).slot_size * problem.compute_itemsize
         if _tiling(problem, sizes) is None:
             masks, bounds = slot_shape(mask, heads, entry_heads, problem.query_tokens)
             return number_bytes + bounded_layers(mask) * masks * bounds * 8  # int64

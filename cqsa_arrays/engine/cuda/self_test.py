@@ -16,6 +16,7 @@ import numpy as np
 
 from ...kernels.base import KeyBlock
 from ...kernels.cuda import recording
+from ...kernels.cuda.bounds import BOUND_SLOTS
 from ...kernels.cuda.cache import cache_file
 from ...kernels.cuda.call import PART_UNIT, Finish
 from ...kernels.cuda.cubin import load
@@ -27,6 +28,7 @@ from ...kernels.cuda.mask_tiling import kernel_attention
 from ...kernels.cuda.parts import kept_scores
 from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe
 from ...kernels.cuda.score import layout_of
+from ...kernels.cuda.score_memory import ScoreMemory
 from ...kernels.cuda.uploads import set_and_wait
 from ...kernels.cuda.variant import Variant
 from ...planner import Problem
@@ -34,6 +36,7 @@ from ...planner.buffers import attention_tiling, keys_of_block
 from ...planner.sizes import Residency, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
+from ...scoring.expressions.long_tables import has_long_tables
 from ...system.blas import without_blas_threads
 from ...system.compile_time import compiling
 from ...system.cupy_internals import is_out_of_memory, library_errors
@@ -75,7 +78,7 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
         attention=kernel_attention(problem.attention, lean=size.lean_scratch),
         pairs=problem.bias_dtype,
         bounds=slots_of("bounds"),
-        numbers=slots_of("numbers"),
+        numbers=score_memory(problem, slots_of),
         rows=size.rows_per_key_head,
         part_keys=keys_of_block(problem, size),
         partial=slots_of("partial states"),
@@ -84,6 +87,11 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
         check=partial(require_self_test, ProbeSpec.of(problem)),
         general=problem.general_kernel,
     )
+
+
+def score_memory(problem: Problem, slots_of: Callable[[str], Sequence[Any]]) -> ScoreMemory:
+    """Return the memory that the plan of attention has for the numbers and tables of its score."""
+    return ScoreMemory.of(problem.attention.score, slots_of("numbers"), BOUND_SLOTS)
 
 
 def cleared_kernels() -> frozenset[object]:
@@ -113,9 +121,13 @@ def require_self_test(spec: ProbeSpec, variant: Variant, merged: bool) -> None:
 def require_passed(spec: ProbeSpec, variants: tuple[Variant, ...], trial: Trial) -> None:
     """Raise GpuKernelError unless ``variants`` pass their ``trial`` on the current device, or have passed it before."""
     cache_key = cupy.cuda.runtime.getDevice(), variants, spec.head_dim, spec.value_dim
+    if cache_key in _CLEARED:
+        return
     # An inconclusive probe clears the kernel only for this score and bias, whose numbers may be the cause.
-    narrow_key = cache_key, spec.attention.score, spec.attention.bias
-    if cache_key in _CLEARED or narrow_key in _CLEARED:
+    score = spec.attention.score
+    score_key = hash(score) if has_long_tables(score.formula) else score  # the key outlives the call
+    narrow_key = cache_key, score_key, spec.attention.bias
+    if narrow_key in _CLEARED:
         return
     is_conclusive = _self_test(spec, variants, trial)
     _CLEARED.add(cache_key if is_conclusive else narrow_key)
@@ -216,7 +228,7 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
         probe.bias,
         probe.shown,  # a boolean mask, or None
         np.zeros((2, query_tokens), np.int64),  # bounds: the range of keys that each row sees
-        blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]),  # numbers: the parameters of the score
+        blank(layout_of(probe.attention, HEADS, head_dim).size(slots=1)),  # numbers: the parameters of the score
         blank(2 * HEADS * query_tokens * (value_dim + 2)),  # parts: two partial states for each row
         blank(kept_scores(variant.element, head_dim, value_dim, HEADS, query_tokens, key_tokens)),  # scores
         blank(*row_shape, value_dim, dtype=probe.q.dtype),  # out
@@ -232,7 +244,7 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
         attention=probe.attention,
         variant=variant,
         bounds=[bounds],
-        numbers=[numbers],
+        numbers=ScoreMemory.of(probe.attention.score, [numbers], slot_count=1),
         part_keys=PART_UNIT if merged else None,
         partial=[parts],
         scores=[scores] if scores.size else (),

@@ -23,7 +23,8 @@ from ...kernels.cuda.mask_tiling import MaskTiling
 from ...kernels.cuda.parts import in_waves, resident_pairs
 from ...kernels.cuda.probe import HEADS, make_probe
 from ...kernels.cuda.score import layout_of
-from ...kernels.cuda.tiled.call import TILED_PIECES, max_parts, pack_arrays
+from ...kernels.cuda.score_memory import ScoreMemory
+from ...kernels.cuda.tiled.call import TILED_PIECES, TILED_STREAMS, max_parts, pack_arrays
 from ...kernels.cuda.tiled.variants import TiledVariant
 from ...kernels.selection import part_of
 from ...planner import Problem
@@ -47,13 +48,13 @@ class TiledLauncher:
     """
 
     def __init__(
-        self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], room: Any,
+        self, variant: TiledVariant, bounds: Iterable[Any], numbers: ScoreMemory, room: Any,
         mask_scratch: MaskScratch | None = None, max_keys: int | None = None,
     ) -> None:  # fmt: skip
         self._variant = variant
         self._function = load(variant, cupy.cuda.runtime.getDevice()).function
         self._bounds = deque(bounds)
-        self._numbers = deque(numbers)
+        self._numbers = numbers
         self._mask_scratch = mask_scratch
         self._room = room
         self._max_keys = max_keys
@@ -275,7 +276,9 @@ class TiledKernel(QueuedKernel):
         self._variant = variant
         self._attention = attention
         self._saves_bounds = saves_bounds
-        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "room")]
+        self._bounds = list(slots_of("bounds"))
+        self._numbers = ScoreMemory.of(attention.score, slots_of("numbers"), TILED_STREAMS)
+        self._rooms = list(slots_of("room"))
         self._mask_scratch = MaskScratch(slots_of("mask tiles")[0], tiling) if tiling else None
         self._launchers: dict[int, TiledLauncher] = {}  # by stream
 
@@ -295,12 +298,12 @@ class TiledKernel(QueuedKernel):
         """Return the launcher of the current stream. Each has its own slot of every buffer but the mask tiles."""
         stream = cupy.cuda.get_current_stream().ptr
         if stream not in self._launchers:
-            bounds, numbers, rooms = self._slots
             index = len(self._launchers)
             slot = slice(index, index + 1)  # empty for a buffer without slots
-            room = rooms[index] if index < len(rooms) else None
+            numbers = ScoreMemory(deque(list(self._numbers.slots)[slot]), self._numbers.tables)
+            room = self._rooms[index] if index < len(self._rooms) else None
             self._launchers[stream] = TiledLauncher(
-                self._variant, bounds[slot], numbers[slot], room, self._mask_scratch, self.problem.max_launch_keys
+                self._variant, self._bounds[slot], numbers, room, self._mask_scratch, self.problem.max_launch_keys
             )
         return self._launchers[stream]
 
@@ -349,16 +352,16 @@ def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tup
     room_bytes = variant.kept_bytes(variant.element, dims, pairs, transposed=variant.transposed)
     if variant.divides_columns:  # the states of two parts
         room_bytes += 2 * sum(field.nbytes for field in case.state)
-    number_count = layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
+    number_count = layout_of(probe.attention, HEADS, problem.head_dim).size(slots=1)
     bounds, numbers, room, *arrays = self_test.upload(
         np.zeros((1, 2, query_tokens), np.int64),  # one slot for the range of columns that each row sees
-        np.zeros((1, 1, number_count), probe.real),  # one slot for the parameters of the score
+        np.zeros(number_count, probe.real),  # one slot for the parameters of the score, and its tables
         np.zeros(room_bytes, np.uint8) if room_bytes else None,
         *case.queries.values(),
         *case.keys.values(),
         *case.state,
     )
-    launcher = TiledLauncher(variant, bounds, numbers, room)
+    launcher = TiledLauncher(variant, bounds, ScoreMemory.of(probe.attention.score, [numbers], slot_count=1), room)
     launcher.span_keys = 2 * variant.block_keys  # short, so that the probe has several spans
 
     copies = iter(arrays)  # in the order of the upload

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import cupy
@@ -12,6 +11,7 @@ from ...kernels.base import KeyBlock
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.probe import HEADS
 from ...kernels.cuda.score import layout_of
+from ...kernels.cuda.score_memory import ScoreMemory
 from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.window import WalkedWindow, window_variant
 from ...kernels.cuda.window_kernel import WindowKernel
@@ -21,7 +21,7 @@ from ...scoring.block_statistics import BlockStatistics
 from .self_test import ProbeSpec, require_passed, upload
 
 
-def checked_window_kernel(problem: Problem, window: WalkedWindow, numbers: Sequence[Any]) -> WindowKernel:
+def checked_window_kernel(problem: Problem, window: WalkedWindow, numbers: ScoreMemory) -> WindowKernel:
     """Return the kernel of ``problem`` on the current device. Raises GpuKernelError unless it passes its self-test."""
     spec = ProbeSpec.of(problem)
     variant = window_variant(problem.q.dtype, spec.head_dim, spec.value_dim, spec.attention, spec.bias_dtype)
@@ -46,7 +46,7 @@ def _compute_part(test: WindowProbe, part: ProbePart, variant: Variant) -> tuple
     probe = test.probe
     row_shape = 1, HEADS, len(part.rows)
     out_shape = *row_shape, variant.value_dim
-    number_count = layout_of(probe.attention, HEADS, variant.head_dim).ends[-1]
+    number_count = layout_of(probe.attention, HEADS, variant.head_dim).size(slots=1)
 
     def of_rows(array: np.ndarray | None) -> np.ndarray | None:
         """Return the part's rows of ``array``. A single row applies to all."""
@@ -65,7 +65,8 @@ def _compute_part(test: WindowProbe, part: ProbePart, variant: Variant) -> tuple
         state = BlockStatistics(nan_array(out_shape), nan_array(row_shape), nan_array(row_shape))
     # One allocation for both: without values, ``out`` is empty, but the kernel needs an address there to finish rows.
     finish = Finish(*upload(np.full(out_shape, np.nan, probe.q.dtype), np.full(row_shape, np.nan, probe.real)))
-    kernel = WindowKernel(variant, test.window, numbers=[nan_array((1, number_count))])
+    numbers = ScoreMemory.of(probe.attention.score, [nan_array((number_count,))], slot_count=1)
+    kernel = WindowKernel(variant, test.window, numbers)
     for number, key_ranges in enumerate(part.launches):
         blocks = [KeyBlock(keys.start, k[:, :, keys.slice], v[:, :, keys.slice]) for keys in key_ranges]
         finishes = number == len(part.launches) - 1 and part.finishing is not Finishing.SEPARATE

@@ -11,7 +11,7 @@ import functools
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise, product
+from itertools import product
 from typing import Any
 
 import cupy
@@ -37,6 +37,7 @@ from .launch_keys import keys_of_launches
 from .mask_filler import FilledTile, MaskFiller, MaskScratch
 from .parts import in_parts, in_waves, is_one_run, key_count, sliced
 from .score import code_of, is_scored, layout_of, numbers_of
+from .score_memory import ScoreMemory
 from .tensor_maps import tensor_maps
 from .variant import FORWARD, Variant
 from .variants import variant_for
@@ -86,7 +87,7 @@ class CudaKernel:
     The plan provides these device arrays:
 
     - ``bounds``: int64 arrays of ``slot_shape``; ``BOUND_SLOTS`` for each of the ``bounded_layers``.
-    - ``numbers``: as many arrays for the result of ``score.numbers_of``, in the dtype of the states.
+    - ``numbers``: as many slots for the numbers of the score, and its tables, in the dtype of the states.
     - ``mask_scratch``: memory for the tiles of the mask, if the mask of ``attention`` is computed.
     - ``partial``: for each stream, an array for the states of all parts, if keys are divided.
     - ``scores``: for each stream, an array for ``parts.kept_scores``.
@@ -110,7 +111,7 @@ class CudaKernel:
         attention: Attention,
         pairs: str | None = None,
         bounds: Sequence[Any] = (),
-        numbers: Sequence[Any] = (),
+        numbers: ScoreMemory | None = None,
         mask_scratch: MaskScratch | None = None,
         rows: int | None = None,
         part_keys: int | None = None,
@@ -129,7 +130,7 @@ class CudaKernel:
         self._check = check
         # ``copy_to_next`` takes these slots in turn.
         self._bounds = deque(bounds)
-        self._numbers = deque(numbers)
+        self._numbers = numbers or ScoreMemory(deque())
         self._mask_scratch = mask_scratch
         self._part_keys = part_keys
         # Each stream takes its own array on first use, because launches on different streams may run at the same time.
@@ -362,7 +363,7 @@ def on_device(seen: Diagonals | Bounds, slots: deque[Any]) -> Diagonals | Bounds
 
 
 def score_numbers(
-    variant: Variant, attention: Attention, shape: Sequence[int], slots: deque[Any]
+    variant: Variant, attention: Attention, shape: Sequence[int], memory: ScoreMemory
 ) -> tuple[ScoreNumbers | None, np.ndarray | None]:
     """Return what the kernel reads for scores, and the host array that is copied for it, if any.
 
@@ -372,16 +373,18 @@ def score_numbers(
         return None, None
     code = code_of(attention.score)
     bias = attention.bias
-    # One array carries the numbers of each head, then the factors of the coordinates, then the tables.
+    # One array carries the numbers of each head, and then the factors of the coordinates.
     layout = layout_of(attention, shape[1], shape[3])
     real = "f8" if variant.element == "float64" else "f4"
     copied = numbers_of(attention, layout, shape[3]).astype(real)
-    slot = copy_to_next(slots, copied[None])[0] if copied.size else cupy.empty(0, real)
-    of_heads, factors, tables = (slot[start:stop] for start, stop in pairwise((0, *layout.ends)))
+    slot = copy_to_next(memory.slots, copied) if copied.size else cupy.empty(0, real)
+    of_heads = slot[: layout.heads * layout.of_head]
+    tables = slot[:0].reshape(0, 0) if memory.tables is None else memory.tables.on_current_stream()
+    assert tables.size == layout.table_entries, "the plan has not counted these tables"
     numbers = ScoreNumbers(
         heads=cupy.broadcast_to(of_heads.reshape(layout.heads, 1, layout.of_head), (*shape[:2], 1, layout.of_head)),
-        factors=factors,
-        tables=tables.reshape(layout.tables, layout.table_length),
+        factors=slot[of_heads.size : layout.slot_size],
+        tables=tables,
         constants=np.array(code.constants, real),
         bias_first=bias.first if bias else 0,
         bias_last=bias.last if bias else 0,

@@ -17,7 +17,8 @@ import numpy as np
 from ...scoring.attention import Attention
 from ...scoring.definitions import base_of
 from ...scoring.expressions.formula import evaluate
-from ...scoring.expressions.tree import FUNCTIONS, Node, of_tokens
+from ...scoring.expressions.long_tables import has_long_tables
+from ...scoring.expressions.tree import FUNCTIONS, Node, Table, of_tokens, substituted, tables_of
 from ...scoring.masking.base import IntervalMask
 from ...scoring.masking.intervals import Window, piecewise
 from ...scoring.masking.tables import table_of
@@ -37,6 +38,8 @@ SPAN_TILES = 3
 TOLERANCES = {"float16": 2.0**-9, "bfloat16": 2.0**-6, "float32": 1e-5, "float64": 1e-12}
 # A row whose scores have a larger uncertainty than this says nothing about the kernel.
 MAX_UNCERTAINTY = 0.01
+# More entries than a probe has tokens.
+_TABLE_ENTRIES = 1 << 13
 _ROWS_AT_ONCE = 32
 # Longer vectors run the same code as those of about this length: more than 1024 coordinates, and a second slice.
 _LONG_HEAD_DIM = 1024 + 128
@@ -175,12 +178,28 @@ def _like(attention: Attention, head_dim: int, *, has_one_factor: bool) -> Atten
         score = replace(score, bandwidth=score.bandwidth[:head_dim])
     elif score.formula is None and isinstance(score, DotProduct):
         score = DotProduct(head_dim**-0.5, 3.0 if score.softcap else score.softcap)
+    if score.formula is not None:
+        score = replace(score, formula=_with_probe_tables(score.formula))
     if bias is not None:
         table = np.random.default_rng(2).standard_normal((HEADS, 9))
         bias = DistanceBias(np.hstack([[[-0.02, -0.01], [-0.03, -0.005]], table]), first=-4)
     similar = Attention(attention.mask, score, bias)
     same_code = hook_of(similar, None) == hook_of(attention, None)  # equal constants share their place
     return similar if same_code else replace(similar, score=attention.score)
+
+
+def _with_probe_tables(formula: Node) -> Node:
+    """Replace long tables, which no budget of a probe counts, and those whose NaN or infinities would spoil it."""
+    replacements = {}
+    for number, table in enumerate(tables_of(formula)):
+        if table.is_finite and not (has_long_tables(formula) and len(table) > _TABLE_ENTRIES):
+            continue
+        numbers = np.resize(table.numbers[:_TABLE_ENTRIES], _TABLE_ENTRIES + number)  # the lengths keep them distinct
+        numbers[~np.isfinite(numbers)] = table.extremes[1]
+        if not table.is_finite:
+            numbers[-1] = np.inf  # such a table needs other code
+        replacements[table] = Table(numbers)
+    return substituted(formula, replacements)
 
 
 def _shown(rows: int, keys: int, tile: int) -> np.ndarray:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -16,11 +15,17 @@ from ...scoring.expressions.formula import PRODUCT, SQUARE
 from ...scoring.expressions.tree import Node, of_tokens, substituted
 from ...scoring.masking.condition import Condition
 from ...scoring.scores.score import Distance, DotProduct, Score
+from ...system.caches import plan_cache
+from ...system.errors import ArgumentError
+from ...system.gpu_scope import USE_THE_CPU
 from .call import CONSTANTS, ELEMENT_KINDS
 
 # Operations that can make a score -inf, which hides the key. Constants beyond the range of float32 can do so too.
 _HIDING = ("divide(", "log_of(", "exp_of(")
 _LARGEST = float(np.finfo("f4").max)
+# ``PairAt::entry`` clamps an index to this size, and adds the start of its table in a 32-bit integer.
+MAX_TABLE_LENGTH = 1 << 29
+MAX_TABLE_ENTRIES = 1 << 31
 _NAMES = {"sqrt": "root", "tanh": "tanh_of", "exp": "exp_of", "log": "log_of", "multiply": "multiply_by"}
 _NAMES |= {"and": "multiply_by", "or": "maximum", "not": "is_zero"}
 
@@ -40,7 +45,7 @@ class ScoreCode:
     reads_tokens: bool = False
 
 
-@lru_cache(maxsize=64)
+@plan_cache(maxsize=64)
 def code_of(score: Score) -> ScoreCode:
     """Return the code that turns products, or the squares of distances, into ``score``."""
     code = ScoreCode()
@@ -129,19 +134,42 @@ def is_scored(hook: tuple[str, ...]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class NumberLayout:
-    """The layout of the array that a launch reads: ``of_head`` numbers for each head, then factors, then tables."""
+    """The numbers that a launch reads. Its slot has ``of_head`` numbers for each head, and then the ``factors``.
+
+    The ``table_entries`` follow the last slot, and serve all launches.
+    """
 
     heads: int
     of_head: int
     factors: int
-    tables: int
-    table_length: int
+    table_entries: int
 
     @property
-    def ends(self) -> tuple[int, int, int]:
-        """The ends of the three parts."""
-        heads = self.heads * self.of_head
-        return heads, heads + self.factors, heads + self.factors + self.tables * self.table_length
+    def slot_size(self) -> int:
+        return self.heads * self.of_head + self.factors
+
+    def size(self, slots: int) -> int:
+        """Return the elements of so many ``slots`` and of the tables."""
+        return slots * self.slot_size + self.table_entries
+
+
+NO_NUMBERS = NumberLayout(heads=0, of_head=0, factors=0, table_entries=0)
+
+
+def table_shape(score: Score) -> tuple[int, int]:
+    """Return the number of tables of tokens, and the length of the longest, which all of them have on the device.
+
+    Raises ArgumentError if the kernels cannot address them.
+    """
+    tables = code_of(score).by_token
+    length = max(map(len, tables), default=0)
+    if length > MAX_TABLE_LENGTH or len(tables) * length > MAX_TABLE_ENTRIES:
+        sentence = (
+            f"a GPU reads tables of at most {MAX_TABLE_LENGTH} numbers, and {MAX_TABLE_ENTRIES} in all if each counts"
+            f" as the longest, but it has {len(tables)} with up to {length}"
+        )
+        raise ArgumentError("score", "longer tables", "shorter ones", USE_THE_CPU, sentence=sentence)
+    return len(tables), length
 
 
 def layout_of(attention: Attention, heads: int, head_dim: int) -> NumberLayout:
@@ -152,12 +180,11 @@ def layout_of(attention: Attention, heads: int, head_dim: int) -> NumberLayout:
     per_head = len(code.by_head) + (0 if bias is None else bias.numbers.shape[1])
     # Kernels pad vectors up to that length with zeros.
     factors = max(head_dim, 256) if isinstance(attention.score, Distance) else 0
-    table_length = max(map(len, code.by_token), default=0)
-    return NumberLayout(stored_heads, per_head, factors, len(code.by_token), table_length)
+    return NumberLayout(stored_heads, per_head, factors, math.prod(table_shape(attention.score)))
 
 
 def numbers_of(attention: Attention, layout: NumberLayout, head_dim: int) -> NDArray[np.float64]:
-    """Return the numbers of the heads, factors and tables of ``attention``, as ``layout`` says."""
+    """Return the numbers of the heads and the factors of ``attention``, as ``layout`` says."""
     score = attention.score
     bias = attention.bias
     code = code_of(score)
@@ -168,8 +195,7 @@ def numbers_of(attention: Attention, layout: NumberLayout, head_dim: int) -> NDA
     factors = np.zeros(layout.factors)
     if isinstance(score, Distance):
         factors[:head_dim] = score.factors(head_dim)
-    tables = [np.pad(table.numbers, (0, layout.table_length - len(table)), "edge") for table in code.by_token]
-    return np.concatenate([np.transpose(columns).ravel(), factors, *tables])
+    return np.concatenate([np.transpose(columns).ravel(), factors])
 
 
 def _index_of(items: list[Any], item: Node) -> int:

@@ -5,7 +5,6 @@ A row adds its keys in the order of its window, so its bits do not depend on the
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -24,6 +23,7 @@ from .call import MAX_PIECES, Finish, fields_of, pack_call
 from .cubin import load
 from .kernel import score_numbers
 from .launch_keys import keys_of_launches
+from .score_memory import ScoreMemory
 from .variant import Variant
 from .window import WalkedWindow, pack_window
 
@@ -32,13 +32,13 @@ _UNUSED = Diagonals(0, 0)
 
 
 class WindowKernel:
-    """Attention of CuPy arrays under ``window``. Its methods and the slots ``numbers`` are those of ``CudaKernel``."""
+    """Attention of CuPy arrays under ``window``. Its methods and its ``numbers`` are those of ``CudaKernel``."""
 
-    def __init__(self, variant: Variant, window: WalkedWindow, numbers: Sequence[Any]) -> None:
+    def __init__(self, variant: Variant, window: WalkedWindow, numbers: ScoreMemory) -> None:
         self.variant = variant
         self._window = window
         self._function = load(variant, cupy.cuda.runtime.getDevice()).function
-        self._numbers = deque(numbers)
+        self._numbers = numbers
 
     def accumulate(
         self,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...engine.cuda.kernel import DeviceState, QueuedKernel
-from ...engine.cuda.self_test import ProbeSpec, checked_kernel, require_self_test
+from ...engine.cuda.self_test import ProbeSpec, checked_kernel, require_self_test, score_memory
 from ...engine.cuda.window_self_test import checked_window_kernel
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
@@ -30,7 +30,7 @@ def check_ahead(problem: Problem, sizes: Residency) -> None:
 def _kernel_of(problem: Problem, sizes: Residency, slots_of: Slots) -> CudaKernel | WindowKernel:
     window = OnGpu.of(problem.reduction).walked_window(problem)
     if window:
-        return checked_window_kernel(problem, window, slots_of("numbers"))
+        return checked_window_kernel(problem, window, score_memory(problem, slots_of))
     return checked_kernel(problem, sizes, slots_of)
 
 

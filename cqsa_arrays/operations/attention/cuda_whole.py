@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -15,7 +16,8 @@ from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.mask_filler import MaskScratch
 from ...kernels.cuda.mask_tiling import PairExtent, can_tile, kernel_attention, mask_tiling, tile_table_bytes
 from ...kernels.cuda.parts import VALUE_SLICE, kept_scores, part_keys
-from ...kernels.cuda.score import layout_of
+from ...kernels.cuda.score import NO_NUMBERS, layout_of
+from ...kernels.cuda.score_memory import DeviceTables, ScoreMemory
 from ...kernels.cuda.uploads import keeping_sources
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...scoring.attention import Attention
@@ -44,7 +46,8 @@ class DeviceWhole:
     ) -> None:  # fmt: skip
         """Size the workspace. Without a state of acc, m and l, one launch writes the finished output.
 
-        A ``section`` may have no mask array and no bias array.
+        A ``section`` may have no mask array and no bias array. If its score has tables of tokens, ``run`` gets them on
+        the device, as the input "tables".
         """
         batch, heads, rows, self.head_dim = inputs.q.shape
         _, key_heads, keys, _ = inputs.k.shape
@@ -75,7 +78,9 @@ class DeviceWhole:
         self._bounds_shape = slot_shape(mask, batch * heads, heads, rows)
         # The numbers are the parameters of a score or a bias. A plain product has none.
         is_plain = attention.bias is None and attention.score.is_product
-        self._numbers_size = 0 if is_plain else layout_of(attention, batch * heads, self.head_dim).ends[-1]
+        layout = NO_NUMBERS if is_plain else layout_of(attention, batch * heads, self.head_dim)
+        table_entries = layout.table_entries if section is None else 0
+        self._numbers_size = layout.slot_size + table_entries
         state_size = batch * heads * rows * (self.value_dim + 2)  # acc, m and l of each row
         # Launches write partial states, which are merged later, if the keys are split or long values are sliced.
         is_merged = self._part_keys or (self._keeps_state and self.value_dim > VALUE_SLICE)
@@ -91,9 +96,9 @@ class DeviceWhole:
         # ``run`` allocates one slot of each kind, and a state unless the outputs are the state.
         own_state_size = state_size if self._keeps_state and not returns_state else 0
         self.allocated_bytes = (slot_reals + self._numbers_size + own_state_size) * itemsize + bounds_bytes + tile_bytes
-        self.table_bytes += bounds_bytes + self._numbers_size * itemsize
+        self.table_bytes += bounds_bytes + layout.slot_size * itemsize
         # The budget counts as many slots as a plan has.
-        reals = 2 * slot_reals + BOUND_SLOTS * self._numbers_size
+        reals = 2 * slot_reals + BOUND_SLOTS * layout.slot_size + table_entries
         if self._keeps_state:
             reals += 3 * state_size
         self.size_bytes = reals * itemsize + BOUND_SLOTS * bounds_bytes + tile_bytes + 5 * DEVICE_ALIGNMENT
@@ -108,7 +113,7 @@ class DeviceWhole:
             fields = [acc, outputs["m"], outputs["l"]]
         elif lse is not None:
             out = lse[..., None]  # a placeholder: without values, nothing is written to it
-        kernel = self._kernel_with_workspace()
+        kernel = self._kernel_with_workspace(inputs.get("tables"))
         v = inputs["v"] if "v" in inputs else k[..., :0]
         if self._keeps_state and not fields:
             accumulates_in_out = lse is None and out.dtype == self._real
@@ -125,7 +130,15 @@ class DeviceWhole:
         if state is not None and out is not None:
             kernel.finish(state, Finish(out, lse), fresh=False)
 
-    def _kernel_with_workspace(self) -> CudaKernel:
+    def _score_memory(self, tables: Any | None) -> ScoreMemory:
+        """Allocate a slot for the numbers of the score, and room for its tables unless they are given."""
+        score = self.attention.score
+        arrays = [recording.empty(self._numbers_size, self._real)] if self._numbers_size else []
+        if tables is None:
+            return ScoreMemory.of(score, arrays, slot_count=1)
+        return ScoreMemory(deque(arrays), DeviceTables(score, tables, is_loaded=True))
+
+    def _kernel_with_workspace(self, tables: Any | None) -> CudaKernel:
         """Allocate one slot of each kind, which is enough because the launches of a stream follow each other."""
         spec = ProbeSpec(self.head_dim, self.value_dim, self.attention, self.bias_dtype)
         bounds_shape = self._bounded_layers, *self._bounds_shape
@@ -137,7 +150,7 @@ class DeviceWhole:
             pairs=self.bias_dtype, rows=self._rows_per_key_head, part_keys=self._part_keys,
             check=partial(require_self_test, spec),
             bounds=list(recording.empty(bounds_shape, "i8")) if self._bounded_layers else (),
-            numbers=[recording.empty((1, self._numbers_size), self._real)] if self._numbers_size else (),
+            numbers=self._score_memory(tables),
             partial=[recording.empty(self._partial_size, self._real)] if self._partial_size else (),
             scores=[recording.empty(self._scores_size, self._real)] if self._scores_size else (),
         )  # fmt: skip

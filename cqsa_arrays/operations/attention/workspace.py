@@ -22,10 +22,8 @@ from ...system.arithmetic import ceil_div
 def device_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     """Return all buffers. Those with two slots have one for each compute stream."""
     dtype = problem.compute_dtype
-    numbers = layout_of(problem.attention, sizes.query_heads, problem.head_dim).ends[-1]  # such as slopes and tables
-    numbers_buffer = Buffer(
-        "numbers", "numbers of the scores", MEMORY, (BOUND_SLOTS if numbers else 0, 1, numbers), dtype
-    )
+    numbers = layout_of(problem.attention, sizes.query_heads, problem.head_dim).size(BOUND_SLOTS)  # see ``ScoreMemory``
+    numbers_buffer = Buffer("numbers", "numbers of the scores", MEMORY, (1 if numbers else 0, numbers), dtype)
     if OnGpu.of(problem.reduction).walked_window(problem):
         return (numbers_buffer,)
     scores = scores_of_launch(problem, sizes)  # the slices of long values share them

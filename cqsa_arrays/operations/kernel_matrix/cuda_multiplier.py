@@ -1,4 +1,4 @@
-"""Multiplies by vectors that are on a GPU. The points, their order and the mask of near pairs stay there."""
+"""Multiplies by vectors that are on a GPU. The points, their order, their tables and the mask stay there."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from ...engine.cuda.arena import make_room
 from ...engine.cuda.self_test import are_still_cleared, cleared_kernels
 from ...kernels.cuda.call import PART_UNIT
 from ...kernels.cuda.recording import Recording, record
+from ...kernels.cuda.score import table_shape
+from ...kernels.cuda.score_memory import upload_and_wait
 from ...kernels.cuda.uploads import set_and_wait
 from ...planner.launches import launch_load, with_short_launches
 from ...planner.symmetry import q_is_k
@@ -55,7 +57,8 @@ class _Points(NamedTuple):
 class _Block:
     """A rectangle of the sorted matrix. Its ``load`` is its time, as a share of what may be queued at once.
 
-    ``points`` are its q and k, and ``kernel`` computes its statistics. The ``recording`` keeps its mask on the device.
+    ``points`` are its q and k, and any tables of the score. ``kernel`` computes its statistics. The ``recording`` keeps
+    its mask on the device.
     """
 
     rows: Range
@@ -87,6 +90,7 @@ class _Resident:
 
     x: _Points
     y: _Points
+    tables: Any | None  # of the score
     schedules: dict[int, list[_Block] | None] = field(default_factory=dict)
 
     @property
@@ -108,8 +112,8 @@ class DeviceMultiplier:
     """The products of a ``checked`` pass of q and k, which are sorted in this ``order``, on the current ``gpu``.
 
     It takes at most ``device_bytes``. The sorted vectors and products get a quarter of what the points leave, or one
-    column. A third of the rest is for masks, and two thirds for the workspace of a block. Only the points and the masks
-    outlast a product. Only one thread at a time may multiply, and at most ``max_columns`` columns.
+    column. A third of the rest is for masks, and two thirds for the workspace of a block. Only the points, the tables
+    and the masks outlast a product. Only one thread at a time may multiply, and at most ``max_columns`` columns.
     """
 
     def __init__(self, checked: Pass, order: Order | None, gpu: Gpu, *, device_bytes: int, host_bytes: int) -> None:
@@ -126,6 +130,8 @@ class DeviceMultiplier:
 
         point_bytes = dim * itemsize + (0 if order is None else order.keys.itemsize)
         spare_bytes = device_bytes - point_bytes * (keys if self._x_is_y else rows + keys)
+        self._table_entries = math.prod(table_shape(checked.attention.score))
+        spare_bytes -= self._table_entries * itemsize
         column_bytes = (keys if order is None else rows + keys) * itemsize
         sorted_columns = max(1, spare_bytes // 4 // column_bytes)
         self._mask_bytes = (spare_bytes - sorted_columns * column_bytes) // 3
@@ -191,7 +197,7 @@ class DeviceMultiplier:
                 inputs, outputs = block.arrays_for(values[block.keys.slice])
                 if block.recording_for([*inputs.values(), *outputs.values()]) is None:
                     block.kernel.run(inputs, outputs)
-        keep_for_graphs((resident.x, resident.y, [block.recording for block in blocks]))
+        keep_for_graphs((resident.x, resident.y, resident.tables, [block.recording for block in blocks]))
 
     def _upload_points(self) -> _Resident:
         inputs = self._checked.inputs
@@ -200,7 +206,11 @@ class DeviceMultiplier:
         x = y
         if not self._x_is_y:
             x = _uploaded(inputs.q, None if order is None else order.queries[0, 0])
-        resident = _Resident(x, y)
+        tables = None
+        if self._table_entries:
+            tables = _lasting_array((self._table_entries,), inputs.k.dtype)
+            upload_and_wait(self._checked.attention.score, tables)
+        resident = _Resident(x, y, tables)
         self._resident = resident
         return resident
 
@@ -249,6 +259,8 @@ class DeviceMultiplier:
                 waiting += [(half, keys) for half in _halves(rows)]
             else:
                 points = {name: cast("DeviceSource", inputs[name]).array for name in "qk"}
+                if resident.tables is not None:
+                    points["tables"] = resident.tables
                 blocks.append(_Block(rows, keys, load, workspace_bytes, points, kernel))
         return blocks
 

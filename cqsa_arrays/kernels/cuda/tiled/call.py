@@ -9,6 +9,7 @@ import numpy as np
 
 # The most blocks of columns in one launch: the kernel's two arguments together are limited to 4 KiB.
 TILED_PIECES = 32
+TILED_STREAMS = 2  # each compute stream has its own slot of a buffer
 # A part has at least _PART_COLUMNS columns. Each part fills a row's state anew, so it also has at least
 # _COLUMNS_PER_ENTRY columns for each entry of that state.
 _PART_COLUMNS = 384
