@@ -19,6 +19,7 @@ from ..planner.protocols import Scored
 from ..planner.reduction import Reduction
 from ..planner.whole_plan import HasWholeKernel
 from ..scoring.attention import Attention
+from ..scoring.expressions.long_tables import has_long_tables
 from ..scoring.expressions.tree import nodes_of
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
@@ -245,13 +246,33 @@ def remember(
     cached = _CachedCall(call, inputs, needs_float64, first.attention)
     _store(description, description.step, cached, description.identified)
     if _table_bytes(first) > MAX_SHARED_TABLE_BYTES:
-        for held in description.identified:
-            if id(held) not in _WATCHED_IDS:
-                _WATCHED_IDS.add(id(held))
-                weakref.finalize(held, _release_tables, id(held))
+        _watch(description)
     loop = _loop_of(description, passes, cached)
     if loop is not None:
         _store(description, _LOOP, loop, ())
+
+
+def release_long_tables(first: Pass, description: CallDescription | None = None) -> None:
+    """Call this when a call ends, so that the caches of plans do not keep its long tables alive.
+
+    A mask that the ``description`` identifies may serve further calls, so its plans stay until it ends.
+    """
+    mask = first.request.mask  # as it was given: intervals may have replaced its tables since
+    if has_long_tables(first.attention.score.formula):
+        clear_plan_caches()
+    elif isinstance(mask, Condition) and has_long_tables(mask.node):
+        if description is None:
+            clear_plan_caches()
+        else:
+            _watch(description)
+
+
+def _watch(description: CallDescription) -> None:
+    """Clear the caches of plans when the mask or the bias of a call ends."""
+    for held in description.identified:
+        if id(held) not in _WATCHED_IDS:
+            _WATCHED_IDS.add(id(held))
+            weakref.finalize(held, _release_tables, id(held))
 
 
 def _release_tables(held_id: int) -> None:

@@ -39,7 +39,7 @@ from ..system.trace import recorded
 from ..system.wording import Choice
 from .batches import merged_batches
 from .calibration import learn
-from .call_cache import detached, remember, run_cached
+from .call_cache import detached, release_long_tables, remember, run_cached
 from .call_key import CallDescription, describe_call
 from .checks.input_files import protect_input_files
 from .checks.integer_vectors import check_integer_vectors
@@ -82,8 +82,9 @@ def run_call(request: Request) -> dict[str, Any]:
 def _check_plan_run(request: Request, description: CallDescription | None) -> dict[str, Any]:
     if description is not None:
         request = detached(request, description)
-    with watching_recomputation(request.memory), ExitStack() as opened:
+    with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
         passes = check_call(request, opened)
+        ending.callback(release_long_tables, passes[0], description)
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
 
@@ -234,8 +235,10 @@ def _with_earlier_on_gpu(request: Request, jobs: list[Job], results: dict[str, A
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
-    with watching_recomputation(request.memory), ExitStack() as opened:  # a plan counts the arrays that a run keeps
+    # A plan counts the arrays that a run keeps.
+    with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
         passes = check_call(request, opened)
+        ending.callback(release_long_tables, passes[0])
         check_likely_mistakes(request, passes)
         jobs = plan_passes(request, passes, opened)
         return tuple(plan_with_skipping_note(job) for job in jobs)
@@ -252,8 +255,9 @@ def work_on(
     """
     request = checked_request(request)
     note_image_name(request.out)
-    with watching_recomputation(request.memory), ExitStack() as opened:
+    with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
         passes = check_call(request, opened)
+        ending.callback(release_long_tables, passes[0])
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
         jobs = plan_passes(request, passes, opened)

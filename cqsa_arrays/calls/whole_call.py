@@ -30,8 +30,10 @@ from ..planner.whole_plan import (
     WholeKernel,
     whole_candidate,
 )
+from ..scoring.expressions.long_tables import has_long_tables
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
+from ..scoring.scores.score import table_bytes
 from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconverted
 from ..storage.base.dtypes import SLICE_BYTES
 from ..storage.base.halves import load_conversions
@@ -113,8 +115,8 @@ class WholeStep(NamedTuple):
 
 def host_bytes_of(kernels: Sequence[WholeKernel]) -> int:
     """Return the host memory of kernels that run on a GPU. The tables of all of them may be waiting for the stream."""
-    table_bytes = _table_bytes(kernels)
-    return sum(table_bytes) + TABLE_TEMPORARIES * max(table_bytes)
+    sizes = _table_bytes(kernels)
+    return sum(sizes) + TABLE_TEMPORARIES * max(sizes)
 
 
 def _table_bytes(kernels: Sequence[WholeKernel]) -> list[int]:
@@ -345,11 +347,15 @@ def _may_run_long(checked: Pass, threads: int) -> bool:
 
 
 def _host_room_bytes(checked: Pass, copies: Sequence[TokenSource]) -> int:
-    """Return what the uploads among the ``copies`` leave of the host's budget of a call on a GPU."""
+    """Return what the uploads among the ``copies``, and long tables, leave of the host's budget of a GPU call."""
     request = checked.request
     budget = resolve_budget(request.memory, request.options, None, checked.gpus)
     uploaded_bytes = sum(math.prod(source.shape) * source.dtype.itemsize for source in copies if _is_on_host(source))
-    return (budget.host_bytes or 0) - UPLOAD_HOST_FACTOR * uploaded_bytes
+    return (budget.host_bytes or 0) - UPLOAD_HOST_FACTOR * uploaded_bytes - _score_table_bytes(checked)
+
+
+def _score_table_bytes(checked: Pass) -> int:
+    return table_bytes(checked.attention.score, compute_dtype(checked.rows.dtype))
 
 
 def _threads(checked: Pass) -> int:
@@ -480,14 +486,15 @@ def _room_bytes(checked: Pass, threads: int) -> float:
     request = checked.request
     budget = resolve_budget(request.memory, request.options, None, checked.gpus)
     if checked.gpus:
-        if (budget.host_bytes or 0) < MIN_HOST_BYTES:
+        if (budget.host_bytes or 0) < MIN_HOST_BYTES + _score_table_bytes(checked):
             return -1
         return budget.memory_bytes - request.state.earlier_device_bytes
+    left_bytes = budget.memory_bytes - _score_table_bytes(checked)
     room_of_process = room_bytes()
     if room_of_process is None:
-        return budget.memory_bytes
+        return left_bytes
     # Under a ulimit, leave room for the stacks: a thread that fails to start cannot be handled.
-    return min(budget.memory_bytes, room_of_process * DEFAULT_SHARE - threads * stack_bytes() - HEAP_BYTES)
+    return min(left_bytes, room_of_process * DEFAULT_SHARE - threads * stack_bytes() - HEAP_BYTES)
 
 
 def _kernel(checked: Pass) -> WholeKernel | None:
@@ -529,7 +536,8 @@ def _is_short_for_any_mask(checked: Pass, gpu: Gpu) -> bool:
         if len(_SHORT_CALLS) >= MAX_SHORT_CALLS:
             _SHORT_CALLS.clear()
         is_short = launch_load(dense, gpu) * (1 << keys.bit_length()) / keys <= 1
-        _SHORT_CALLS[cache_key] = is_short
+        if not has_long_tables(attention.score.formula):  # the key would keep them alive
+            _SHORT_CALLS[cache_key] = is_short
     return is_short
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ..kernels.cuda.bounds import BOUND_SLOTS
 from ..kernels.selection import LEAN_TILE_BYTES, temporary_bytes
+from ..scoring.scores.score import table_bytes
 from ..system.arithmetic import ceil_div
 from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
 from .problem import Problem
@@ -23,7 +24,8 @@ THREAD_BYTES = 256 << 10
 _RESULT = "result"
 _SKIPPING = "skipping"
 _WRITER = "chunks and pages of out"
-_SHARED = _RESULT, _SKIPPING, _WRITER
+_TABLES = "tables of the score"
+_SHARED = _RESULT, _SKIPPING, _WRITER, _TABLES
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +124,7 @@ def _process_terms(
         MemoryTerm("threads", threads * THREAD_BYTES),
         MemoryTerm("earlier passes", result.earlier_bytes),
         MemoryTerm(_SKIPPING, problem.skipping.held_bytes if problem.skipping else 0),
+        MemoryTerm(_TABLES, table_bytes(problem.definition.score, problem.compute_dtype)),
         MemoryTerm("caches of the inputs", _cache_bytes(problem, sizes)),
         MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in operands)),
         MemoryTerm("mask tiles", tile_bytes),

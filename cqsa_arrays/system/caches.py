@@ -30,7 +30,7 @@ _PLAN_CACHES: list[Any] = []
 
 
 def plan_cache(maxsize: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
-    """``functools.lru_cache`` for a function whose arguments hold a mask or a problem."""
+    """``functools.lru_cache`` for a function whose arguments hold a mask, a score or a problem."""
 
     def decorate(function: Callable[..., T]) -> Callable[..., T]:
         cached = lru_cache(maxsize)(function)

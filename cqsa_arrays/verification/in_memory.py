@@ -13,6 +13,7 @@ import numpy as np
 
 from .. import api
 from ..calls.batches import merged_batches
+from ..calls.call_cache import release_long_tables
 from ..calls.checks.result_labels import check_result_labels
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.large_integers import centred, has_large_integers
@@ -67,6 +68,7 @@ def verify_result(
     labelled = dict(zip(arrays, result if isinstance(result, tuple) else (result,), strict=False))
     check_result_labels(passes, labelled, "the result")
     with ExitStack() as stack:
+        stack.callback(release_long_tables, passes[0])
         job = stack.enter_context(prepared(passes[-1].request))
         if passes[0].cpu_may_take_over:  # perhaps because the planned GPU cannot be opened
             wait_for_inputs(replace(job, gpus=()))

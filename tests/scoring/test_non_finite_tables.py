@@ -5,6 +5,7 @@ import pickle
 import h5py
 import numpy as np
 import pytest
+from support.cases.radii import BEHIND, Points, score_of
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.expressions.formula import needs_float64
@@ -48,6 +49,22 @@ def test_infinite_and_nan_radii_give_what_numpy_gives(token, dtype):
     assert cqsa.verify(out, q=x, k=x, v=x, score=score, mask=mask).passed
     out[0] += 0.01
     assert not cqsa.verify(out, q=x, k=x, v=x, score=score, mask=mask).passed
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("operation", ["log_sum_exp", "attention_backward", "column_sums"])
+def test_nan_reaches_only_the_pairs_that_the_mask_shows(operation, dtype):
+    points = Points.drawn(41, 90, dtype)
+    points.of_queries[[3, 12, -1]] = np.nan, np.inf, np.nan  # kernels repeat the last entry beyond the end
+    points.of_keys[[0, -20, -12]] = np.nan, np.nan, np.inf
+    tables = points.tables()
+    results = points.computed(operation, tables)
+    points.assert_close(operation, results)
+
+    arrays = points.x, points.y, *((points.v, points.grad) if operation == "attention_backward" else ())
+    keywords = {"score": score_of(*tables), "mask": cqsa.window(BEHIND, 0, offset=points.offset)}
+    result = tuple(results) if len(results) > 1 else results[0]
+    assert cqsa.verify(result, getattr(cqsa, operation), *arrays, **keywords).passed
 
 
 def test_minus_infinity_hides_a_key():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import weakref
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -15,6 +16,7 @@ from ...calls.run import execute
 from ...calls.skipping import skipping, with_verdict
 from ...engine import make_ready
 from ...scoring.ranges import Range
+from ...scoring.scores.score import table_bytes
 from ...skipping.verdict import NORMALIZER, Relevance
 from ...storage import ArraySink, Layout, Output, TokenSource, copy_elements
 from ...storage.base.dtypes import block_rows
@@ -86,6 +88,9 @@ class Multiplier:
         self._planned: dict[int, _Planned] = {}
         self._max_columns = MAX_COLUMNS
         self._on_gpus: dict[int | None, cuda_multiplier.DeviceMultiplier] = {}
+        self._table_bytes = table_bytes(checked.attention.score, dtype.name)
+        if self._table_bytes:
+            weakref.finalize(self, clear_plan_caches)  # they would keep the tables after the matrix is gone
 
         # The search reads values, but its result does not depend on them.
         job, columns = self._plan_all_pairs(1)
@@ -170,7 +175,7 @@ class Multiplier:
             checked = replace(checked, inputs=order.inputs)
         budget = resolve_budget(request.memory, request.options, None, (gpu,))
         device_bytes = int(budget.memory_bytes * budget_share)
-        held_bytes = request.state.earlier_bytes + self.held_bytes
+        held_bytes = request.state.earlier_bytes + self.held_bytes + self._table_bytes
         host_bytes = (budget.host_bytes or budget.memory_bytes) - held_bytes
         return cuda_multiplier.DeviceMultiplier(checked, order, gpu, device_bytes=device_bytes, host_bytes=host_bytes)
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
+from ...system.caches import plan_cache
 from .tree import PREDICATES, Node
 
 
-@lru_cache(maxsize=256)
+@plan_cache(maxsize=256)
 def derivative(node: Node, variable: str) -> Node:
     """Return the derivative of a tree by ``variable``; a float if it is constant.
 

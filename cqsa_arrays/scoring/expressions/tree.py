@@ -10,11 +10,11 @@ import base64
 import math
 import zlib
 from collections.abc import Iterator, Mapping
-from functools import cached_property
 from typing import Any
 
 import numpy as np
 
+from ...system.caches import lazy_attribute
 from ..meanings import Meaning
 
 Node = float | str | tuple[Any, ...]
@@ -148,12 +148,12 @@ class Table:
             self._copies.setdefault(form, numbers.astype(dtype))  # another thread may already use its own copy
         return self._copies[form]
 
-    @cached_property
+    @lazy_attribute
     def exceeds_float32(self) -> bool:
         """Whether float32 makes a finite number infinite, or one other than 0 subnormal."""
         return any(is_beyond_float32(part).any() for part in self.slices())
 
-    @cached_property
+    @lazy_attribute
     def largest_rounded(self) -> float:
         """The largest magnitude of a finite number that float32 rounds; 0 if there is none."""
         with np.errstate(over="ignore"):

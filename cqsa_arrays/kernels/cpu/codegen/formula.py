@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
 from ....scoring.expressions.formula import PRODUCT
 from ....scoring.expressions.tree import PADDING, Array, Node, of_tokens
+from ....system.caches import plan_cache
 from ....system.ir_builder import F64, I64, POINTER, Value
 from .emitter import Emitter
 
@@ -73,7 +73,7 @@ class Program:
         return len(self.parameters) - 8 * len(numbers)
 
 
-program_of = lru_cache(maxsize=64)(Program)
+program_of = plan_cache(maxsize=64)(Program)
 
 
 def uses_rows(steps: Steps) -> bool:
