@@ -22,7 +22,7 @@ from llvmlite import ir
 
 from ...kernels.cpu.codegen.emitter import Emitter
 from ...kernels.cpu.codegen.folding import Rows, blended, evenly_spaced, rows_of, runs, vector_rows, vectors_of
-from ...kernels.cpu.codegen.formula import Steps, formula, uses_rows
+from ...kernels.cpu.codegen.formula import KeyRange, Steps, formula, uses_rows
 from ...kernels.cpu.codegen.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
 from ...kernels.cpu.codegen.records import CacheBlock, Item, Keys, Panel, Strided
 from ...kernels.cpu.codegen.transpose_ir import gather, scatter, to_lanes, to_rows
@@ -133,7 +133,8 @@ def apply_slopes(
     block.scores = scratch
     with runs(e, call, item, panel, by_head=uses_rows(steps)) as run, vectors_of(e, run, panel) as (v, in_run):
         query = run.token - run.start + v * e.lanes  # the token that the first lane would have in this head
-        slope = formula(e, steps, call.slope_parameters, call.first_head + run.head, query)
+        key_range = KeyRange(first_key, block.count)
+        slope = formula(e, steps, call.slope_parameters, call.first_head + run.head, query, key_range)
         with e.loop(block.count) as key:
             address = e.at(scratch + layout.dscores, key, v)
             gradient = address.load(e.vector)

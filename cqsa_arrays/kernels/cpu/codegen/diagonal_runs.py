@@ -220,7 +220,7 @@ def _transform(
 
     def scores_of(sums: list[Value], rows: Value) -> list[Value]:
         head = call.first_head + item.head
-        evaluate = formula(e, variant.steps, call.formula_parameters, head, run.query + rows, key_rise=1)
+        evaluate = formula(e, variant.steps, call.formula_parameters, head, run.query + rows, keys=None)
         scores = []
         for diagonal, score in enumerate(sums):
             if variant.form in (SQUARES, DISTANCES):

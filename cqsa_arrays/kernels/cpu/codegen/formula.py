@@ -8,18 +8,28 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from ....scoring.expressions.formula import PRODUCT
 from ....scoring.expressions.tree import PADDING, Array, Node, of_tokens
 from ....system.caches import plan_cache
 from ....system.ir_builder import F64, I64, POINTER, Value
+from ..tiles import BLOCK_KEYS
 from .emitter import Emitter
 
 # Each step is an operation and its arguments: the indices of earlier steps or, for a leaf, an offset in the parameters.
 Steps = tuple[tuple[Any, ...], ...]
 # The struct codes of parameters, each of 8 bytes.
 _INT64, _FLOAT64 = "q", "d"
+_QUERY, _KEY = "query", "key"
+
+
+class KeyRange(NamedTuple):
+    """The ``length`` keys from the token ``first`` on. They are at least one, and at most ``BLOCK_KEYS``."""
+
+    first: Value
+    length: Value
 
 
 class Program:
@@ -88,47 +98,93 @@ def uses_rows(steps: Steps) -> bool:
 
 
 def formula(
-    e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value, key_rise: int = 0
+    e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value, keys: KeyRange | None
 ) -> Callable[[Value, Value], Value]:
-    """Emit the loads of a formula's numbers, and return a function that emits the formula itself.
+    """Emit the steps of a formula that are the same for many pairs, and return a function that emits the others.
 
-    That function takes a vector of scores and their key. ``query`` is the token of the first lane. With a ``key_rise``
-    of 1, the lanes lie on a diagonal, and that key is the first lane's too.
+    That function takes a vector of scores and their key, which is one of ``keys``. ``query`` is the token of the first
+    lane. Without ``keys``, the lanes lie on a diagonal, and that key is the first lane's too.
     """
-    number_offsets = [arguments[0] for kind, *arguments in steps if kind == "number"]
-    numbers = {offset: e.splat((parameters + offset).load(F64).astype(e.scalar)) for offset in number_offsets}
+    inputs = _inputs_of(steps)
+    emit = partial(_emit, e, steps, parameters, head, query)
+    of_queries = emit([n for n, used in enumerate(inputs) if used <= {_QUERY}], {}, e.splat(0), e.value(0), 0)
+
+    # Steps of a key alone, such as the logarithm of its radius, are computed for a vector of keys at once.
+    of_keys = [] if keys is None else [n for n, used in enumerate(inputs) if used == {_KEY}]
+    of_pairs = [n for n in range(len(steps)) if n not in of_queries and n not in of_keys]
+    needed = {len(steps) - 1}.union(*(_operands(steps[n]) for n in of_pairs))
+    arrays = {n: e.stack(e.scalar, BLOCK_KEYS + e.lanes) for n in of_keys if n in needed}
+    if keys is not None and arrays:
+        with e.loop(keys.length, e.lanes) as place:
+            values = emit(of_keys, of_queries, e.splat(0), keys.first + place, 1)
+            for number, array in arrays.items():
+                (array + place * e.itemsize).store(values[number])
 
     def evaluate(score: Value, key: Value) -> Value:
-        """Emit all steps, and return the value of the last. Lane i has the query ``query + i``.
-
-        An index of tokens is ``a * query + b * key + c``, with c at ``offset`` in the parameters. For a table, its
-        length and its address follow.
-        """
-        values: list[Value] = []
-        for step in steps:
-            match step:
-                case "number", offset:
-                    value = numbers[offset]
-                case "tokens", offset, a, b:
-                    first = query * a + key * b + (parameters + offset).load(I64)
-                    value = first.astype(e.scalar) + (e.lane_numbers() * (a + b * key_rise)).astype(e.scalar)
-                case "table", offset, a, b, by_head:
-                    first = head if by_head else query * a + key * b + (parameters + offset).load(I64)
-                    length = (parameters + offset + 8).load(I64)
-                    table = (parameters + offset + 16).load(POINTER)
-                    entry = table + e.clip(first, -PADDING, length) * e.itemsize
-                    # If the index rises from lane to lane, they read consecutive entries; else they share one.
-                    value = e.splat(entry.load(e.vector if a + b * key_rise else e.scalar))
-                case ("head",):
-                    value = e.splat(head.astype(e.scalar))
-                case (variable,):  # the score is a product, or minus the square of a distance
-                    value = score if variable == PRODUCT else e.splat(0) - score
-                case operation, *arguments:
-                    value = _operate(e, operation, *(values[number] for number in arguments))
-            values.append(value)
-        return values[-1]
+        if keys is None:
+            return emit(of_pairs, of_queries, score, key, 1)[len(steps) - 1]
+        offset = (key - keys.first) * e.itemsize
+        of_key = {number: e.splat((array + offset).load(e.scalar)) for number, array in arrays.items()}
+        return emit(of_pairs, of_queries | of_key, score, key, 0)[len(steps) - 1]
 
     return evaluate
+
+
+def _operands(step: tuple[Any, ...]) -> tuple[int, ...]:
+    """Return the steps whose values a step takes."""
+    return () if step[0] in ("number", "tokens", "table") else step[1:]
+
+
+def _inputs_of(steps: Steps) -> list[set[str]]:
+    """Return for each step what its value varies with, within one head."""
+    inputs: list[set[str]] = []
+    for step in steps:
+        match step:
+            case ("number", _) | ("head",) | ("table", _, _, _, True):
+                inputs.append(set())
+            case ("tokens" | "table", _, _, 0, *_):
+                inputs.append({_QUERY})
+            case ("table", _, 0, 1, _):
+                inputs.append({_KEY})
+            case ("tokens" | "table", *_) | (_,):  # other indices, and the score
+                inputs.append({_QUERY, _KEY})
+            case _:
+                inputs.append(set().union(*(inputs[number] for number in _operands(step))))
+    return inputs
+
+
+def _emit(
+    e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value, numbers: list[int],
+    known: dict[int, Value], score: Value, key: Value, key_rise: int,
+) -> dict[int, Value]:  # fmt: skip
+    """Emit the steps with these ``numbers``, and return their values with the ``known`` ones.
+
+    Lane i has the query ``query + i`` and the key ``key + i * key_rise``. An index of tokens is
+    ``a * query + b * key + c``, with c at ``offset`` in the parameters. For a table, its length and its address follow.
+    """
+    values = dict(known)
+    for number in numbers:
+        match steps[number]:
+            case "number", offset:
+                value = e.splat((parameters + offset).load(F64).astype(e.scalar))
+            case "tokens", offset, a, b:
+                first = query * a + key * b + (parameters + offset).load(I64)
+                value = first.astype(e.scalar) + (e.lane_numbers() * (a + b * key_rise)).astype(e.scalar)
+            case "table", offset, a, b, by_head:
+                first = head if by_head else query * a + key * b + (parameters + offset).load(I64)
+                length = (parameters + offset + 8).load(I64)
+                table = (parameters + offset + 16).load(POINTER)
+                entry = table + e.clip(first, -PADDING, length) * e.itemsize
+                # If the index rises from lane to lane, they read consecutive entries; else they share one.
+                value = e.splat(entry.load(e.vector if a + b * key_rise else e.scalar))
+            case ("head",):
+                value = e.splat(head.astype(e.scalar))
+            case (variable,):  # the score is a product, or minus the square of a distance
+                value = score if variable == PRODUCT else e.splat(0) - score
+            case operation, *operands:
+                value = _operate(e, operation, *(values[operand] for operand in operands))
+        values[number] = value
+    return values
 
 
 def _operate(e: Emitter, operation: str, *arguments: Value) -> Value:

@@ -16,7 +16,7 @@ from ....system.ir_builder import F64, I32, Value
 from ..tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .emitter import Emitter
 from .folding import blended, runs, vector_rows, vectors_of
-from .formula import Steps, formula, program_of, uses_rows
+from .formula import KeyRange, Steps, formula, program_of, uses_rows
 from .records import CacheBlock, Item, KernelCall, Layer, Panel, Reach
 from .transpose_ir import to_lanes
 from .vector_ir import all_products
@@ -99,7 +99,8 @@ def _transform(e: Emitter, call: KernelCall, item: Item, panel: Panel, block: Ca
             diagonals = distance_biases(e, call, run.head, first_key + count - 1 - query, count + e.tile.rows)
         with vectors_of(e, run, panel) as (v, in_run):
             head = call.first_head + run.head
-            evaluate = formula(e, variant.steps, call.formula_parameters, head, query + v * e.lanes)
+            key_range = KeyRange(first_key, count)
+            evaluate = formula(e, variant.steps, call.formula_parameters, head, query + v * e.lanes, key_range)
             scores = e.at(block.scores, 0, v)
             maxima = e.variable(-np.inf, e.vector)
             with e.loop(count) as key:
