@@ -42,9 +42,9 @@ NO_BINS = Bins(np.zeros(0, np.uint8), Enclosure(np.zeros(1), np.zeros(1), np.zer
 def bins_of(numbers: np.ndarray, count: int) -> Bins:
     """Return up to ``count`` bins of the ``numbers``, and one for each special value among them. None is empty.
 
-    >>> bins = bins_of(np.array([5.0, np.nan, 0.0, 1.0, 1.01, 1.02, 1.03, 1.04]), 4)
+    >>> bins = bins_of(np.array([5.0, np.nan, 0.0, 1.0, 1.01, 1.02, 1.03, 1.04]), 16)
     >>> bins.of_tokens.tolist(), bins.entries.high.tolist()
-    ([2, 3, 0, 1, 1, 1, 1, 1], [0.0, 1.04, 5.0, inf])
+    ([4, 5, 0, 1, 2, 2, 3, 3], [0.0, 1.0, 1.02, 1.04, 5.0, inf])
     """
     edges = _edges(numbers, count)
     of_tokens = allocate(len(numbers), np.uint8)

@@ -6,7 +6,7 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.gpu_cases import sized
-from support.cases.skipping_cases import cloud, skipped, verdicts  # noqa: F401
+from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, radius_score, skipped, verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.skipping import near_keys, window
@@ -14,6 +14,8 @@ from cqsa_arrays.skipping import near_keys, window
 TOKENS = sized(20_000, 500)
 X = cloud("uniform", np.random.default_rng(0), TOKENS, 2) * np.float32([1, 0.05])
 NARROW = {"score": cqsa.gaussian(0.003)}
+RADII = 0.04 * 4 ** -np.random.default_rng(1).random((2, TOKENS))
+ADAPTIVE = {"score": radius_score(RADIUS_FORMULAS["guarded"], *RADII)}
 ALIBI = {"bias": cqsa.alibi([2.0]), "causal": True}
 LARGE_KEY = X * np.where(np.arange(TOKENS) == TOKENS - 90, 30, 1).astype("f")[:, None]
 
@@ -28,6 +30,11 @@ CALLS = {
     "density": (cqsa.log_sum_exp, (X[::-1] + np.float32(0.01), X), NARROW, "sorted", 1),
     "column sums": (cqsa.column_sums, (X, X), NARROW, "sorted", 2),
     "gradients": (cqsa.attention_backward, (X, X, X[::-1].copy(), X), NARROW, "sorted", 3),
+    "radii": (cqsa.attention, (X, X, X), ADAPTIVE, "sorted", 1),
+    "radii, statistics": (statistics, (X, X, X), ADAPTIVE, "sorted", 1),
+    "radii, density": (cqsa.log_sum_exp, (X, X), ADAPTIVE | {"bias": X[:, 0].copy()}, "sorted", 1),
+    "radii, column sums": (cqsa.column_sums, (X[::-1].copy(), X), ADAPTIVE, "sorted", 2),
+    "radii, gradients": (cqsa.attention_backward, (X, X, X[::-1].copy(), X), ADAPTIVE, "sorted", 3),
     "neighbours": (cqsa.top_k, (np.sort(X, axis=0),) * 2, NARROW | {"count": 3}, "stored", 1),
     "alibi": (cqsa.attention, (X, X, X), ALIBI, "window", 1),
     "alibi, a large key": (cqsa.attention, (10 * X, LARGE_KEY, X), ALIBI, "window", 1),
@@ -54,7 +61,7 @@ def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: 
         np.testing.assert_allclose(result.get(), wanted, 0, 1e-4 * np.abs(wanted).max() * (wanted.dtype.kind == "f"))
 
 
-@pytest.mark.parametrize("name", ["regression", "neighbours", "alibi, column sums"])
+@pytest.mark.parametrize("name", ["regression", "radii", "neighbours", "alibi, column sums"])
 def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypatch, tmp_path, name):  # noqa: F811
     monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
     monkeypatch.chdir(tmp_path)
@@ -99,3 +106,15 @@ def test_a_kernel_matrix_multiplies_on_the_gpu(gpu, verdicts, bandwidth, skip, d
     np.testing.assert_allclose(u @ matrix, dense.sum(axis=0), atol=30 * np.finfo(dtype).eps * dense.sum(axis=0).max())
     report = cqsa.compare(cupy.asarray(u) @ matrix, u @ matrix)  # the executor may sum in another order
     assert report.passed, report
+
+
+def test_a_kernel_matrix_with_radii_multiplies_on_the_gpu(gpu, verdicts, monkeypatch):  # noqa: F811
+    import cupy
+
+    monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
+    v = np.random.default_rng(1).uniform(1, 2, TOKENS).astype("f")
+    matrix = cqsa.kernel_matrix(cupy.asarray(X), **ADAPTIVE)
+    assert skipped(verdicts, "sorted")
+    on_cpu = cqsa.kernel_matrix(X, **ADAPTIVE, device="cpu", options=cqsa.Options(skip=False))
+    np.testing.assert_allclose((matrix @ cupy.asarray(v)).get(), on_cpu @ v, 1e-5)
+    np.testing.assert_allclose((cupy.asarray(v) @ matrix).get(), v @ on_cpu, 1e-5)

@@ -2,13 +2,14 @@
 
 import json
 import os
+from functools import partial
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 from support.cases.edited_inputs import make_hashing_costly
-from support.cases.skipping_cases import FORMULAS, cloud, skipped
+from support.cases.skipping_cases import FORMULAS, RADIUS_FORMULAS, cloud, radius_score, skipped
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
@@ -21,7 +22,9 @@ from cqsa_arrays.system.platforms import host
 from cqsa_arrays.verification.partial import verify_partial
 
 Q, K, V = "x.h5:/q", "x.h5:/k", "x.h5:/v"
+RADII = 0.1 * 30 ** -np.random.default_rng(0).random((2, 2500))
 SCORES = {
+    "sorted, with radii": {"score": radius_score(RADIUS_FORMULAS["guarded"], *RADII), "mask": "x.h5:/valid"},
     "sorted": {"score": cqsa.gaussian(0.004)},
     "sorted, with weights": {"score": cqsa.gaussian(0.004), "bias": "x.h5:/weights", "mask": "x.h5:/valid"},
     "sorted, with padding": {"score": FORMULAS["matern"], "mask": cqsa.lengths(2000, 2200)},
@@ -75,6 +78,8 @@ def arrays_of(results):
         ("attention", "window", {"chunks": 3}), ("column_sums", "window", {}),
         ("attention", "sorted, with weights", {"chunks": 3}), ("column_sums", "sorted, with weights", {}),
         ("attention", "sorted, with padding", {}), ("attention", "window, with booleans", {}),
+        *((name, "sorted, with radii", {}) for name in CALLS if name != "top_k"),
+        ("attention", "sorted, with radii", {"chunks": 3}),
     ],
 )  # fmt: skip
 def test_a_stopped_job_is_checked_and_ends_with_the_bits_of_an_unbroken_one(verdicts, name, method, options):
@@ -90,11 +95,17 @@ def test_a_stopped_job_is_checked_and_ends_with_the_bits_of_an_unbroken_one(verd
     assert sorted(os.listdir()) == ["a.h5", "out.h5", "x.h5"]
 
 
-@pytest.mark.parametrize("damage", [None, "removed", "cut", "one bit"])
-def test_only_a_process_that_finds_no_intact_search_repeats_it(verdicts, searches, damage):
+@pytest.mark.parametrize(
+    ("method", "damage"),
+    [
+        *(("sorted, with weights", damage) for damage in (None, "removed", "cut", "one bit")),
+        *(("sorted, with radii", damage) for damage in (None, "removed")),
+    ],
+)
+def test_only_a_process_that_finds_no_intact_search_repeats_it(verdicts, searches, method, damage):
     options = Options(durable=True, lanes=3)
-    unbroken = cqsa.attention(Q, K, V, **SCORES["sorted, with weights"], out="a.h5", options=options)
-    begin(method="sorted, with weights")
+    unbroken = cqsa.attention(Q, K, V, **SCORES[method], out="a.h5", options=options)
+    begin(method=method)
     [findings] = Path("out.h5.job").glob("*/findings")
     intact = findings.read_bytes()
     if damage == "removed":
@@ -108,6 +119,16 @@ def test_only_a_process_that_finds_no_intact_search_repeats_it(verdicts, searche
     assert findings.read_bytes() == intact
     np.testing.assert_array_equal(cqsa.resume("out.h5")[...], unbroken[...])
     assert len(searches) == (damage is not None)
+
+
+def test_a_job_in_float64_continues_with_its_smaller_leaves(verdicts):
+    x = np.random.default_rng(0).random((2500, 2))
+    np.save("x.npy", x)
+    call = partial(cqsa.log_sum_exp, score=SCORES["sorted, with radii"]["score"])
+    with pytest.raises(cqsa.JobStopped):
+        call("x.npy", "x.npy", out="out.h5", options=Options(durable=True, lanes=3, max_time=1e-9))
+    assert skipped(verdicts, "sorted")
+    np.testing.assert_allclose(cqsa.resume("out.h5")[...], call(x, x, options=Options(skip=False)), 1e-13, 1e-13)
 
 
 def test_the_plan_counts_the_disk_space_of_a_sorted_job(verdicts):
@@ -193,13 +214,14 @@ def test_the_command_top_k_can_leave_out_the_point_itself(verdicts, capsys):
     assert cqsa.verify("out.h5", rows=16).passed
 
 
+@pytest.mark.parametrize("method", ["sorted", "sorted, with radii"])
 @pytest.mark.parametrize(("name", "passes"), [("attention", 1), ("column_sums", 2)])
-def test_a_worker_of_a_cluster_does_not_search_for_each_lane(verdicts, searches, name, passes):
+def test_a_worker_of_a_cluster_does_not_search_for_each_lane(verdicts, searches, name, passes, method):
     def one_worker(function, arguments, count, _):
         return [function(*arguments) for _ in range(count)]
 
     options = Options(durable=True, lanes=8, threads=1)
-    request = getattr(cqsa, name).request(*CALLS[name], **SCORES["sorted"], out="out.h5", options=options)
+    request = getattr(cqsa, name).request(*CALLS[name], **SCORES[method], out="out.h5", options=options)
     attend_on(one_worker, request, Copies(), 0)
     assert len(searches) == passes
     assert cqsa.verify("out.h5", rows=16).passed

@@ -1,8 +1,11 @@
 """Hostile clouds of points, and a way to make small calls skip."""
 
+import inspect
+
 import numpy as np
 import pytest
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.skipping import first_pass, near_keys, points, window
 
 CLOUDS = "uniform", "clusters", "outliers", "duplicates", "grid", "offset", "line", "scales", "skewed"
@@ -84,3 +87,39 @@ def skipped(verdicts, method, passes=1, share=0.6):
     """Whether the last call has skipped much in all its passes."""
     last, verdicts[:] = list(verdicts), []
     return len(last) == passes and all(name == method and live < share for name, live in last)
+
+
+def _wendland(u):
+    return np.maximum(1 - u, 0) ** 4 * (1 + 4 * u)
+
+
+# Functions of the squared distance and of a radius, for NumPy's arrays and for symbols.
+RADIUS_FORMULAS = {
+    "gaussian": lambda s, h: -50 * s / h**2 - 2 * np.log(h),
+    "wendland": lambda s, h: np.log(_wendland(np.sqrt(s) / h) / h**2),
+    "guarded": lambda s, h: np.where(s < h * h, -s / (h * h), -np.inf),
+    "ring": lambda s, h: -(((np.sqrt(s) - h) * 30 / h) ** 2),
+    "pole": lambda s, h: np.where(s > 0, -0.5 * np.log(s) - 60 * np.sqrt(s) / h, -np.inf),
+    "offset": lambda s, h: -2e4 * s + 9 * np.log(h),
+}
+
+
+def radius_score(formula, of_queries=None, of_keys=None):
+    """Return the score with a radius for each query, for each key, or with the geometric mean of both."""
+    a, b = (None if radii is None else cqsa.table(radii) for radii in (of_queries, of_keys))
+    if b is None:
+        return lambda squared_distance, query: formula(squared_distance, a[query])
+    if a is None:
+        return lambda squared_distance, key: formula(squared_distance, b[key])
+    return lambda squared_distance, query, key: formula(squared_distance, np.sqrt(a[query] * b[key]))
+
+
+@np.errstate(all="ignore")
+def dense_scores(score, q, k):
+    """Return all scores of a ``radius_score`` in float64, by NumPy alone."""
+    variables = {
+        "squared_distance": np.square(q[:, None].astype("f8") - k).sum(axis=2),
+        "query": np.arange(len(q))[:, None],
+        "key": np.arange(len(k)),
+    }
+    return score(*(variables[name] for name in inspect.signature(score).parameters))
