@@ -10,6 +10,7 @@ from ..storage.writing.target_sink import may_collect_everything
 from ..storage.writing.waiting import must_wait_for_inputs
 from ..storage.writing.zarr_output import is_zarr_name
 from ..system.disks import absolute_path
+from .origins import output_tables
 from .out_arrays import disk_targets
 from .request import Job, is_begun
 
@@ -43,7 +44,10 @@ def _output_bytes(job: Job) -> int:
         return file_bytes + array_bytes
     if not isinstance(out, (str, os.PathLike)) or _is_on_another_disk(os.path.dirname(absolute_path(out)), scratch):
         return 0
-    file_bytes = 0 if is_begun(job.request) else size_bytes
+    table_bytes = sum(table.size_bytes for table in output_tables(job))
+    size_bytes += table_bytes
+    folder_bytes = table_bytes if job.request.options.durable else 0
+    file_bytes = 0 if is_begun(job.request) else size_bytes + folder_bytes
     copy_bytes = size_bytes if is_zarr_name(os.fspath(out)) else 0
     return file_bytes + copy_bytes
 

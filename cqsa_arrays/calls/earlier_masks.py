@@ -17,7 +17,8 @@ from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
 from ..storage import Argument, LazyArray, describe_argument
 from ..storage.grids.column import CellColumn
-from ..system.errors import ArgumentError
+from ..system.errors import ArgumentError, StorageError
+from ..system.json_text import compact
 from .masks import gives_differences, is_column, with_sorted_differences
 from .request import Request, unfinished_call
 
@@ -73,11 +74,11 @@ def condition_of_earlier_call(request: Request, mask: Mask, inputs: Inputs) -> M
     Its windows over sorted positions are conditions if an earlier release began it, or if its budget was small.
     """
     call = unfinished_call(request) if gives_differences(request) else None
-    if call is None:
+    if call is None or call.problem.get("mask") == compact(mask.json_record()):  # this reads no long table
         return mask
     try:
         stored = Mask.from_dict(call.problem.get("mask"))
-    except ValueError:  # the comparison with the record reports it
+    except (ValueError, StorageError):  # the comparison with the record reports it
         return mask
     return stored if is_earlier_condition(stored, mask, inputs) else mask
 

@@ -11,7 +11,8 @@ from ..durable import KnownInput, describe_inputs
 from ..durable.provenance.hash_cost import cheap_in_memory
 from ..durable.provenance.inputs import with_full_hashes
 from ..engine import Inputs
-from ..system.json_text import Encoded, json_text
+from ..system.binary_tables import BinaryTable
+from ..system.json_text import Encoded, json_text, tables_in
 from ..version import __version__
 from .request import Job
 
@@ -36,6 +37,11 @@ def known_inputs(job: Job) -> dict[str, KnownInput]:
     names = cheap_in_memory(known, job.inputs.named, job.plan)
     hashed = with_full_hashes({name: known[name] for name in names}, job.inputs.named)
     return known | {name: replace(record, automatic=True) for name, record in hashed.items()}
+
+
+def output_tables(job: Job) -> tuple[BinaryTable, ...]:
+    """Return the long tables of the mask and the score, which ``output_attributes`` and a job's record only name."""
+    return tables_in(job.plan.problem.facts_record())
 
 
 def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, object]:

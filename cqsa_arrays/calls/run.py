@@ -48,7 +48,7 @@ from .checks.result_labels import check_result_labels
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .grids import has_patches
 from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
-from .origins import input_paths, known_inputs, output_attributes
+from .origins import input_paths, known_inputs, output_attributes, output_tables
 from .out_arrays import array_of, copy_result, disk_targets, given_arrays
 from .output_coordinates import file_coordinates
 from .output_dimensions import file_outputs
@@ -316,7 +316,7 @@ def _check_output_file(jobs: list[Job]) -> None:
     check_target(request.out, paths, overwrite=request.options.overwrite, of_job=False)
     out = os.fspath(request.out)
     remove_leftover(out + PART_SUFFIX)
-    require_output_space(out, jobs[-1].outputs)
+    require_output_space(out, jobs[-1].outputs, output_tables(jobs[-1]))
 
 
 def _folder_of_passes(jobs: list[Job], stack: ExitStack) -> str | None:
@@ -393,6 +393,7 @@ def _compute_file(job: Job, watch: ChangeWatch, note: NanNote | None) -> tuple[d
         outputs,
         attributes=_file_attributes(job, coordinates),
         coordinates=coordinates,
+        tables=() if request.state.is_earlier_pass else output_tables(job),
         overwrite=request.options.overwrite,
         inputs=input_paths(job.inputs),
         sync=request.options.sync,

@@ -31,13 +31,14 @@ from .ending import JobEnded, remove_other_jobs, was_finished
 from .open_job import OpenJob
 from .provenance.inputs import KnownInput, read_known_inputs
 from .records.call_record import unfinished_passes
-from .records.earlier_records import is_same_mask, is_unbound
+from .records.earlier_records import is_same_fact, is_unbound
 from .records.folder import MAX_RETRIES, JobFolder, JobPaths, list_files
 from .records.held_hashes import hashes_agree
 from .records.job_record import HELD_VALUES_HASH, JobRecord, choice, read_job_record
 from .records.near_key_files import begins_afresh, require_findings, store_findings
 from .records.record_file import damaged, exists_now, link_once, write_record, write_record_once
 from .records.state_files import require_space
+from .records.table_files import store_tables
 from .records.versions import record_move_to_gpu, record_version
 from .setup import Setup
 from .workers.claims import Worker
@@ -199,6 +200,9 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
     # Restore the results of the search for pairs to skip, if their file is missing or damaged. They only save work.
     with suppress(OSError):
         store_findings(paths, plan)
+    if job.has_tables:  # likewise: this process has them in memory
+        with suppress(OSError):
+            store_tables(paths.directory, setup.output.tables)
     output = _reopen_output(setup, job, paths, paths.output)
     with suppress(OSError):  # no hard links on this disk, or the link exists
         host.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
@@ -233,6 +237,9 @@ def _move_job(setup: Setup, job: JobRecord, plan: Plan, worker: Worker, stop: St
     if job.device == "cpu" and plan.device != "cpu" and is_last_pass:
         record_move_to_gpu(paths, plan.device)
     moved = job.moved(plan, setup.request)
+    if moved.has_tables:  # an earlier release may have begun the job, and stored them as text
+        store_tables(paths.directory, setup.output.tables)
+        sync_directory(paths.directory)
     if not write_record_once(paths.moved(moved.moves), moved.to_dict()):
         raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
     sync_directory(paths.directory)
@@ -258,7 +265,8 @@ def _create_job(setup: Setup) -> None:
     caller reads the folder's record to learn which job has begun.
     """
     _check_may_begin(setup)
-    require_output_space(setup.out, setup.output.outputs)  # before the hashes, which may take long
+    spec = setup.output
+    require_output_space(setup.out, spec.outputs, spec.tables, spec.table_bytes)  # before the hashes, which take long
     setup = setup.with_cheap_hashes()  # only the worker that begins the job reads the inputs for that
     folder = setup.folder
     job = _new_job_record(setup)
@@ -308,7 +316,7 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
         if job.held_values_hash:
             attributes[HELD_VALUES_HASH] = job.held_values_hash
         OutputFile.create(
-            setup.out, spec.outputs, attributes=attributes, coordinates=coordinates,
+            setup.out, spec.outputs, attributes=attributes, coordinates=coordinates, tables=spec.tables,
             overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
         ).keep()  # fmt: skip
         if zarr_output.is_zarr_name(setup.out):
@@ -317,6 +325,7 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
             zarr_output.write_coordinates(new.output, new.directory, coordinates)
         require_space(job.states or new.directory, setup.plan)  # for the states; ``job.states`` is a scratch directory
         store_findings(new, setup.plan)  # the results of the search for pairs to skip, if there was one
+        store_tables(new.directory, spec.tables)
         write_record(new.record, job.to_dict())
         sync_directory(new.directory)
         rename_folder(new.directory, directory)
@@ -356,6 +365,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         coordinates_hash=setup.coordinates_hash(),
         held_values_hash=setup.held_values_hash,
         first_out=absolute_path(setup.out) if setup.scratch else "",
+        has_tables=bool(setup.output.tables),
     )
 
 
@@ -429,8 +439,7 @@ def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) 
     """Raise ArgumentError unless the ``Setup.problem`` of a call is that of the unfinished job of ``out``."""
     for name in {"reduction": None, **asked, **stored}:  # all names, "reduction" first
         now, before = asked.get(name), stored.get(name)
-        is_same = is_same_mask(now, before) if name == "mask" else now == before
-        if not is_same:
+        if not is_same_fact(name, now, before):
             argument = name.removeprefix("distance_")
             expected = f"{_shown(before)}, as in the unfinished job of {out}"
             sentence = (

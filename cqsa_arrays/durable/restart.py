@@ -10,6 +10,7 @@ from glob import escape, glob
 
 from ..planner import Plan
 from ..storage.base.output_names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
+from ..storage.writing.creation import stored_bytes
 from ..storage.writing.leftovers import check_part
 from ..storage.writing.output import require_output_space
 from ..system.errors import StorageError
@@ -32,14 +33,15 @@ def restart(last: Setup, stop: Stop, plans: Sequence[Plan], earlier_bytes: int =
     check_part(out + PART_SUFFIX, of_job=True)
     folder = os.path.dirname(out) or os.curdir
     freed_bytes = _freed_bytes(out, folder)
-    require_output_space(out, last.output.outputs, earlier_bytes, freed_bytes=freed_bytes)
+    spec = last.output
+    require_output_space(out, spec.outputs, spec.tables, earlier_bytes + spec.table_bytes, freed_bytes=freed_bytes)
 
     states_folder = last.scratch or folder
     is_same_disk = os.stat(states_folder).st_dev == os.stat(folder).st_dev
     freed_for_states = freed_bytes if is_same_disk else _freed_bytes(out, states_folder)
     for plan in plans:
         is_beside_output = is_same_disk and plan is plans[-1]
-        output_bytes = sum(output.size_bytes for output in last.output.outputs) if is_beside_output else 0
+        output_bytes = stored_bytes(spec.outputs, spec.tables) + spec.table_bytes if is_beside_output else 0
         require_space(states_folder, plan, output_bytes - freed_for_states)
     drop_call(out, stop, overwrite=last.overwrite)
 

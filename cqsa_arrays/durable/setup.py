@@ -14,6 +14,7 @@ from ..storage import Layout, Output, OutputFile, check_target
 from ..storage.base.dtypes import dtype_name
 from ..storage.integrity.coordinate_hash import coordinate_hash
 from ..storage.metadata.coordinate_variable import Variable
+from ..system.binary_tables import BinaryTable
 from ..system.errors import DeviceMemoryError
 from .provenance.watch import InputWatch
 from .records.call_record import PassesRecord
@@ -26,7 +27,8 @@ class OutputSpec:
     """The arrays and attributes of the output file.
 
     ``layout`` is that of the call. ``inputs`` are the paths of the input files, which must not be overwritten.
-    ``find_coordinates`` opens these files, so it is called only to begin the job, and for a full check.
+    ``find_coordinates`` opens these files, so it is called only to begin the job, and for a full check. ``tables``
+    are those that the attributes and the job's record name.
     """
 
     outputs: tuple[Output, ...]
@@ -34,6 +36,12 @@ class OutputSpec:
     attributes: Mapping[str, object]
     inputs: tuple[str, ...]
     find_coordinates: Callable[[], Sequence[Variable]] = tuple
+    tables: tuple[BinaryTable, ...] = ()
+
+    @property
+    def table_bytes(self) -> int:
+        """The size of the tables. A job holds them in its output, and again in files of their own."""
+        return sum(table.size_bytes for table in self.tables)
 
     def reopen(self, out: str, mark: str, part: str, *, write: bool = True) -> OutputFile:
         """Open ``part``, the unfinished output of the job with this ``mark``. Raises StorageError for another file."""

@@ -11,10 +11,10 @@ from ..cover import CqsCover, RectangularCover
 from ..planner.groups import COLUMNS, ROWS
 from ..planner.memory_table import MemoryTerm, for_devices, total_bytes
 from ..planner.reduction import Reduction
-from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Cut, Range
+from ..system.binary_tables import names_a_table
 from ..system.units import format_bytes
 from .figures import ACCENT, INK, SECOND, new_figure
 from .masks import shown
@@ -31,7 +31,9 @@ _CELLS = 48
 def draw_plan(plan: Mapping[str, Any]) -> Figure:
     """Draw the buffers of a plan, which task computes which pairs, and which keys its queries see."""
     problem = plan["problem"]
-    mask = Attention.from_dict(problem).mask
+    stored_mask = problem["mask"]
+    # A plan only names the long tables of a condition. Its tasks depend on the intervals alone.
+    mask = Mask.from_dict(stored_mask["intervals"] if names_a_table(stored_mask) else stored_mask)
     terms = [MemoryTerm(**term) for term in plan["chosen"]["terms"]]
     host_terms = [MemoryTerm(**term) for term in plan["chosen"].get("host_terms", ())]
     budget = plan["budget"]
@@ -97,7 +99,7 @@ def _draw_mask(axes: Axes, mask: Mask, problem: Mapping[str, Any]) -> None:
     axes.set(xlabel="keys", ylabel="queries", xlim=(0, keys), ylim=(queries, 0))
     bias = problem.get("bias") or {}
     has_mask_array = "mask1" in problem or bias.get("dtype") == "bool"
-    if has_mask_array:
+    if has_mask_array or names_a_table(problem["mask"]):
         axes.text(keys / 2, queries / 2, "an array, which is\nnot in the plan", ha="center", va="center", color=INK)
         return
     rows, columns = (np.linspace(0, n - 1, min(n, _CELLS)).astype(int) for n in (queries, keys))

@@ -119,7 +119,7 @@ def copy_file(source: str, target: str) -> None:
             raise
 
 
-def write_all(descriptor: int, data: bytes) -> None:
+def write_all(descriptor: int, data: bytes | memoryview) -> None:
     """Write all of ``data`` at the file's position. Raises OSError, also if the disk accepts no byte."""
     unwritten = memoryview(data)
     while unwritten:

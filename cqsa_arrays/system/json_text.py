@@ -1,7 +1,7 @@
 """Encode long records as ``json.dumps`` does, without a Python object for each of their numbers.
 
 A *record* is made of JSON-compatible values. It may also hold NumPy arrays, ``Repeats``, and ``Encoded`` and
-``Packed`` values.
+``Packed`` values. Whoever stores a record must also store its ``tables_in``.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from .binary_tables import BinaryTable, members
 from .caches import lazy_attribute
 
 # The items of a list up to this length may be long themselves. A longer list is encoded in at least this many slices.
 _FEW_ITEMS = 64
 _MAX_SLICE_ITEMS = 1 << 13
 _PACKED_DTYPE = "<i8"
+# A longer stream of a ``Packed`` matrix is not stored as text. Each entry of a batch may have one, so most are text.
+_MAX_TEXT_BYTES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,29 +49,33 @@ class Packed:
     """A matrix of integers that files store as one string, so that reading them makes no object for each number.
 
     The string is the Base64 of a zlib stream. That holds the differences along each row, as little-endian int64.
-    Another build of zlib may write another string for the same matrix.
+    A long stream is a ``BinaryTable`` instead. Another build of zlib may write another stream for the same matrix.
 
-    >>> Packed.from_text(Packed(np.array([[1, 5], [0, -2]])).text, rows=2).matrix.tolist()
+    >>> Packed.from_stored(Packed(np.array([[1, 5], [0, -2]])).stored, rows=2).matrix.tolist()
     [[1, 5], [0, -2]]
     """
 
     matrix: NDArray[np.int64]
 
     @lazy_attribute
-    def text(self) -> str:
+    def stored(self) -> str | BinaryTable:
         compressor = zlib.compressobj(zlib.Z_BEST_SPEED)
         parts = []
         for row in self.matrix:
             differences = np.diff(row, prepend=0).astype(_PACKED_DTYPE, copy=False)
             parts.append(compressor.compress(differences.data))
         parts.append(compressor.flush())
-        return base64.b64encode(b"".join(parts)).decode()
+        stream = b"".join(parts)
+        if len(stream) > _MAX_TEXT_BYTES:
+            return BinaryTable.of(np.frombuffer(stream, np.int8), "int8")
+        return base64.b64encode(stream).decode()
 
     @classmethod
-    def from_text(cls, text: str, rows: int) -> Packed:
-        """Return the matrix of a ``text``, which has so many ``rows``. Raises ValueError if it is damaged."""
+    def from_stored(cls, stored: str | BinaryTable, rows: int) -> Packed:
+        """Return the ``stored`` matrix, which has that many ``rows``. Raises ValueError if it is damaged."""
+        stream = base64.b64decode(stored, validate=True) if isinstance(stored, str) else stored.read().data
         try:
-            data = zlib.decompress(base64.b64decode(text, validate=True))
+            data = zlib.decompress(stream)
         except zlib.error as error:
             raise ValueError(str(error)) from error
         differences = np.frombuffer(data, _PACKED_DTYPE).reshape(rows, -1)
@@ -85,12 +92,14 @@ def plain(record: Any) -> Any:
 
 
 def compact(record: Any) -> Any:
-    """Return a record as files store it: like ``plain``, but each ``Packed`` matrix is its text, not lists."""
+    """Return a record as files store it: like ``plain``, but each ``Packed`` matrix is ``stored``, not listed."""
     return _values(record, packs=True)
 
 
 def _values(record: Any, *, packs: bool) -> Any:
     match record:
+        case BinaryTable():
+            return record
         case dict():
             return {name: _values(value, packs=packs) for name, value in record.items()}
         case list():
@@ -103,8 +112,28 @@ def _values(record: Any, *, packs: bool) -> Any:
         case Encoded(text):
             return json.loads(text)
         case Packed(matrix):
-            return record.text if packs else matrix.tolist()
+            return record.stored if packs else matrix.tolist()
     return record
+
+
+def tables_in(record: Any) -> tuple[BinaryTable, ...]:
+    """Return the distinct tables that the text of a record only names, in the order of their names."""
+    tables = {table.name: table for table in _tables_in(record)}
+    return tuple(tables[name] for name in sorted(tables))
+
+
+def _tables_in(record: Any) -> Iterator[BinaryTable]:
+    match record:
+        case BinaryTable():
+            yield record
+        case Packed():
+            yield from _tables_in(record.stored)
+        case Repeats(make, first_equal):
+            for first in np.unique(first_equal).tolist():
+                yield from _tables_in(make(first))
+        case _:
+            for _, value in members(record):
+                yield from _tables_in(value)
 
 
 def json_text(record: Any) -> str:

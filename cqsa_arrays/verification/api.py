@@ -320,7 +320,7 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
     require_finished(path)
     attributes = describe(path, locking=locking).attributes
     try:
-        records, facts = read_call(attributes)
+        records, facts = read_call(attributes, path, locking)
         inputs = read_inputs(records)
         attention = Attention.from_dict(facts)
         reduction = Reduction.from_dict(facts)

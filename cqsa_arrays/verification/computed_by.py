@@ -43,8 +43,9 @@ def computed_by(reference: str, *, locking: Locking) -> ComputedBy | None:
         return None
     try:
         plan = json.loads(str(attributes["plan"]))
+        _, facts = read_call(attributes, path, locking)
         moved_to = str(attributes[MOVED_TO]) if MOVED_TO in attributes else None
-        return ComputedBy(str(plan["device"]), _kernel_name(plan, attributes), moved_to)
+        return ComputedBy(str(plan["device"]), _kernel_name(plan, facts), moved_to)
     except (LookupError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged
         return None
 
@@ -55,7 +56,7 @@ def origin_lines(references: Iterable[str], *, locking: Locking) -> tuple[str, .
     return tuple(f"{one_line(reference)}: {origin}" for reference, origin in origins if origin is not None)
 
 
-def _kernel_name(plan: Mapping[str, object], attributes: Mapping[str, object]) -> str:
+def _kernel_name(plan: Mapping[str, object], facts: Mapping[str, object]) -> str:
     """Return the name of the kernel in a stored ``plan``. On a CPU, it is the value of ``kernel`` that selects it."""
     arithmetic = str(plan.get("arithmetic", "unknown"))  # such as "sm_86 half.cu", "avx2" or "numba haswell"
     words = arithmetic.split()
@@ -63,6 +64,5 @@ def _kernel_name(plan: Mapping[str, object], attributes: Mapping[str, object]) -
         return arithmetic
     if NUMBA in words:
         return NUMBA
-    _, facts = read_call(attributes)
     has_vector_kernel = VECTOR in Compiled.of(Reduction.from_dict(facts)).cpu_kernels
     return f"{VECTOR if has_vector_kernel else 'built-in'} ({arithmetic})"

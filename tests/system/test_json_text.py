@@ -64,7 +64,7 @@ def test_a_packed_matrix_is_one_string_that_holds_any_integers(seed):
     assert plain(record)["layers"][-1]["table"] == matrix.tolist()
     assert json_text(record) == json.dumps(compact(record))
     text = json.loads(json_text(record))["layers"][-1]["table"]
-    np.testing.assert_array_equal(Packed.from_text(text, len(matrix)).matrix, matrix)
+    np.testing.assert_array_equal(Packed.from_stored(text, len(matrix)).matrix, matrix)
 
 
 def test_the_hash_of_a_packed_matrix_needs_no_text():
@@ -72,4 +72,4 @@ def test_the_hash_of_a_packed_matrix_needs_no_text():
     packed = Packed(table)
     assert record_hash([packed]) == record_hash([Packed(table.copy())])
     assert record_hash([packed]) != record_hash([Packed(table + (table == 25_000))])
-    assert "text" not in vars(packed)
+    assert "stored" not in vars(packed)

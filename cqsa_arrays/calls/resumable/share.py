@@ -44,7 +44,7 @@ from ..earlier_jobs import refuse_misread_job
 from ..earlier_masks import is_other_form
 from ..netcdf_caches import fit_netcdf_caches, kept_cache_bytes
 from ..options import Options
-from ..origins import input_paths, output_attributes
+from ..origins import input_paths, output_attributes, output_tables
 from ..output_coordinates import file_coordinates
 from ..output_dimensions import file_outputs
 from ..plans import adopted_plan, smaller_plan
@@ -171,7 +171,8 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     layout = rows.layout.of_result
     outputs = file_outputs(job)
     inputs = tuple(input_paths(job.inputs))
-    return OutputSpec(outputs, layout, attributes, inputs, cache(partial(file_coordinates, job, outputs)))
+    find_coordinates = cache(partial(file_coordinates, job, outputs))
+    return OutputSpec(outputs, layout, attributes, inputs, find_coordinates, output_tables(job))
 
 
 def watch_of(job: Job, inputs: Inputs, given: Mapping[str, Any], share: Share, stop: Stop) -> InputWatch:

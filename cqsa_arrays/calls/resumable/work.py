@@ -244,12 +244,15 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
 
         # Begin a new call, unless one is unfinished or its result exists.
         if not request.resumes and _make_room(passes, last, input_paths(inputs), stop):
-            _require_space(passes, out)
+            _require_space(passes, last)
             sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
             watch.add_cheap_hashes([job.plan for job in passes], hash_limit_s(share, stop))
             input_records = {name: known_input.record for name, known_input in watch.known.items()}
             key = secrets.token_hex(8)
-            PassesRecord(out, key, dict(last.request), problem, input_records, options.overwrite, sizes).begin()
+            has_tables = bool(last.output.tables)
+            PassesRecord(
+                out, key, dict(last.request), problem, input_records, options.overwrite, sizes, has_tables=has_tables
+            ).begin()
 
         # Read the record back: another process may have begun the call first.
         record = unfinished_passes(out)
@@ -262,19 +265,23 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
             recorded_inputs = read_known_inputs(record.inputs, out, record.request)
             watch.require_same(recorded_inputs, out)
             watch.require_same_times(recorded_inputs, out)
-            record.join()
+            record.join(dict(last.request))
             record = _with_present_times(record, known)
         return record, last
 
 
-def _earlier_bytes(passes: list[Job]) -> int:
-    return sum(output.size_bytes for job in passes[:-1] for output in job.outputs)
+def _earlier_bytes(passes: list[Job], last: Setup) -> int:
+    """Return the space that a call takes beside the job of its last pass."""
+    table_bytes = len(passes) * last.output.table_bytes  # in each earlier output, and beside the record of the call
+    return table_bytes + sum(output.size_bytes for job in passes[:-1] for output in job.outputs)
 
 
-def _require_space(passes: list[Job], out: str) -> None:
+def _require_space(passes: list[Job], last: Setup) -> None:
     """Raise StorageError now if a later pass would lack room for its output. Earlier outputs stay until the end."""
+    out = last.out
+    spec = last.output
     try:
-        require_output_space(out, passes[-1].outputs, _earlier_bytes(passes))
+        require_output_space(out, passes[-1].outputs, spec.tables, _earlier_bytes(passes, last) + spec.table_bytes)
     except StorageError:
         if unfinished_passes(out) is None:  # otherwise another process has just begun the call, and taken some of it
             raise
@@ -313,7 +320,7 @@ def _make_room(passes: list[Job], last: Setup, inputs: list[str], stop: Stop) ->
         folder.refuse_inputs(inputs, suffix)
     if last.restart:
         check_target(out, inputs, overwrite=last.overwrite, of_job=True)
-        restart(last, stop, [job.plan for job in passes], _earlier_bytes(passes))
+        restart(last, stop, [job.plan for job in passes], _earlier_bytes(passes, last))
     # Look for a job before and after the record, because another process may begin or end the last pass meanwhile.
     had_job = folder.exists
     if unfinished_passes(out) is not None:

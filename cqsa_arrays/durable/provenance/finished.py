@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
+from functools import partial
 from hashlib import sha256
 from typing import Any, NoReturn
 
@@ -13,25 +14,29 @@ from ...scoring.masking.base import Mask
 from ...storage import Locking, describe
 from ...storage.info import output_attributes
 from ...storage.integrity import coordinate_hash
+from ...storage.lookup.output_tables import read_output_table
 from ...storage.writing import zarr_output
+from ...system.binary_tables import attach_tables
 from ...system.disks import absolute_path
-from ...system.errors import ArgumentError
+from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
-from ..records.earlier_records import is_same_mask, upgraded
+from ..records.earlier_records import is_same_fact, upgraded
 from ..records.held_hashes import hashes_agree
 from ..records.job_record import HELD_VALUES_HASH
 from ..setup import Setup
 from .inputs import KnownInput, differences, read_inputs
 
 
-def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:
+def read_call(attributes: Mapping[str, object], path: str, locking: Locking) -> tuple[Any, dict[str, Any]]:
     """Return the input records and the facts (mask, score, reduction) in the attributes of an output of any release.
 
-    Raises KeyError, ValueError or RecursionError if ``attributes`` are not those of an output.
+    The long tables of the facts read their numbers from the output ``path``, on demand. Raises KeyError, ValueError or
+    RecursionError if ``attributes`` are not those of an output.
     """
     inputs = json.loads(str(attributes["inputs"]))
     names = [name for name in (*Attention.facts, "reduction") if name in attributes]
     facts = {name: json.loads(str(attributes[name])) for name in names}
+    attach_tables(facts, partial(read_output_table, path, locking))
     upgraded_inputs = upgraded(inputs, inputs) if isinstance(inputs, dict) else inputs
     return upgraded_inputs, upgraded(facts, inputs)
 
@@ -66,7 +71,7 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     try:
         output = describe(setup.out, locking=setup.watch.locking)
         written_ns = written_time_ns(setup.out)
-        input_records, facts = read_call(output.attributes)
+        input_records, facts = read_call(output.attributes, setup.out, setup.watch.locking)
         stored = read_inputs(input_records)
         stored_mask = facts["mask"]
     except (OSError, KeyError, ValueError, RecursionError):
@@ -78,6 +83,7 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     is_same = (
         _facts(output.attributes) == _facts(setup.output.attributes)
         and _has_mask(setup, stored_mask)
+        and is_same_fact("formula", setup.request.get("formula"), facts.get("formula"))
         and _has_held_values(setup, output.attributes)
         and stored.keys() == current.keys()
         and all(dtypes.get(array.name) == array.dtype.name for array in setup.output.outputs if array.source is None)
@@ -103,7 +109,7 @@ def refuse_other_result(setup: Setup) -> None:
     """Raise ArgumentError with the reason, if ``setup.out`` is a result of other parts, values or releases."""
     try:
         attributes = describe(setup.out, locking=setup.watch.locking).attributes
-        input_records, _ = read_call(attributes)
+        input_records, _ = read_call(attributes, setup.out, setup.watch.locking)
         stored = read_inputs(input_records)
         creator = attributes["creator"]
     except (OSError, KeyError, ValueError, RecursionError):
@@ -156,15 +162,15 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
 
 def _has_mask(setup: Setup, stored: object) -> bool:
     """Whether the mask that ``read_call`` has found in an output is that of the job."""
-    if is_same_mask(setup.request["mask"], stored):
+    if is_same_fact("mask", setup.request["mask"], stored):
         return True
     try:
         return setup.is_other_form(Mask.from_dict(stored))
-    except ValueError:
+    except (ValueError, StorageError):
         return False
 
 
 def _facts(attributes: Mapping[str, object]) -> list[object]:
-    """The attributes of an output that describe its problem, without the inputs and the mask."""
-    facts = [attributes.get(name) for name in ("reduction", *Attention.facts) if name != "mask"]
+    """The attributes of an output that describe its problem, without its inputs, mask and formula."""
+    facts = [attributes.get(name) for name in ("reduction", *Attention.facts) if name not in ("mask", "formula")]
     return [fact if isinstance(fact, (str, float)) else json.dumps(fact) for fact in facts]

@@ -50,7 +50,7 @@ def refuse_unused_places_in_output(out: str, named: Mapping[str, Any]) -> None:
     if named.get("mask") is None and named.get("bias") is None:
         return
     try:
-        records, facts = read_call(describe(out, locking=False).attributes)
+        records, facts = read_call(describe(out, locking=False).attributes, out, locking=False)
         inputs = read_inputs(records)
         attention = Attention.from_dict(facts)
     except (CqsaError, OSError, KeyError, ValueError, RecursionError):  # a finished job needs no record

@@ -13,11 +13,13 @@ from typing import Any, NamedTuple
 from ...storage.base.output_names import PASSES_SUFFIX
 from ...system.disks import sync_directory
 from ...system.errors import OR_START_OVER, ArgumentError
+from ...system.json_text import tables_in
 from ...system.platforms import host
 from ...system.wording import Phrase
 from ...version import __version__
 from .folder import KEY, MAX_RETRIES, JobFolder
 from .record_file import exists_now, fields_of, read_record, write_record, write_record_once
+from .table_files import attach_files, store_tables
 
 
 class PassSize(NamedTuple):
@@ -53,6 +55,7 @@ class PassesRecord:
     overwrite: bool
     sizes: list[PassSize]
     package: str = __version__  # "" in records before 0.6.0
+    has_tables: bool = False
 
     @property
     def directory(self) -> str:
@@ -88,20 +91,31 @@ class PassesRecord:
         for _ in range(MAX_RETRIES):
             with suppress(FileNotFoundError):  # another process has removed the empty folder
                 os.makedirs(self.out + PASSES_SUFFIX, host.allowed_bits(self.out), exist_ok=True)
+                if self.has_tables:
+                    self._store_tables(self.request)
                 write_record_once(record_path(self.out), fields_of(self))
                 return
 
-    def join(self) -> None:
-        """Create the call's directory. This comes after the record, so a directory without a record is unused."""
+    def join(self, request: dict[str, Any]) -> None:
+        """Create the call's directory, and the files of the tables of ``request``, which is that of this process.
+
+        This comes after the record, so a directory without a record may be removed, even one that ``begin`` has made.
+        """
         with suppress(FileNotFoundError):  # the call has ended
             with suppress(FileExistsError):
                 os.mkdir(self.directory)
+            if self.has_tables:
+                self._store_tables(request)
             sync_directory(self.out + PASSES_SUFFIX)
             sync_directory(os.path.dirname(self.out))
 
     def move(self, request: dict[str, Any]) -> None:
         """Replace the request by one for another device."""
-        self._write_note("moved", {"request": request})
+        has_tables = bool(tables_in(request))
+        if has_tables:  # an earlier release may have begun the call, and stored them as text
+            with suppress(FileNotFoundError):  # the call has ended
+                self._store_tables(request)
+        self._write_note("moved", {"request": request, "has_tables": has_tables})
 
     def mark_published(self) -> None:
         """Note that the last pass has published its output, before its job is removed."""
@@ -113,6 +127,13 @@ class PassesRecord:
             found = f"{self.out}, whose job has ended"
             sentence = f"the job of {self.out} has already ended"
             raise ArgumentError("out", found, "an unfinished job", "Repeat the call.", sentence=sentence)
+
+    def _store_tables(self, request: dict[str, Any]) -> None:
+        with suppress(FileExistsError):
+            os.mkdir(self.directory)
+        store_tables(self.directory, tables_in(request))
+        sync_directory(self.directory)
+        sync_directory(self.out + PASSES_SUFFIX)
 
     def _write_note(self, name: str, facts: dict[str, Any]) -> None:
         with suppress(FileNotFoundError):  # the call has ended
@@ -129,16 +150,21 @@ def read_passes(out: str) -> PassesRecord | None:
     except FileNotFoundError:
         return None
     key = fields.text("key", KEY)
-    request = fields.mapping("request")
+    directory = f"{record_path(out)}-{key}"
+    latest = fields
     with suppress(FileNotFoundError):
-        request = read_record(f"{record_path(out)}-{key}/moved").mapping("request")
+        latest = read_record(f"{directory}/moved")
+    request = latest.mapping("request")
     sizes = [PassSize(*row) for row in fields.rows("sizes", 3)]
     if len(sizes) < 2:
         raise fields.wrong("sizes")
     problem = fields.mapping("problem")
     inputs = fields.mapping("inputs")
     package = fields.text("package") if "package" in fields.found else ""
-    return PassesRecord(out, key, request, problem, inputs, fields.flag("overwrite"), sizes, package)
+    has_tables = "has_tables" in latest.found and latest.flag("has_tables")
+    if has_tables:
+        attach_files([problem, request], directory)
+    return PassesRecord(out, key, request, problem, inputs, fields.flag("overwrite"), sizes, package, has_tables)
 
 
 def unfinished_passes(out: str) -> PassesRecord | None:

@@ -8,7 +8,9 @@ from typing import Any
 from ...planner.assignment import CYCLIC
 from ...planner.kernel import NUMBA
 from ...scoring.masking.base import Mask
+from ...scoring.scores.score import score_from_dict
 from ...storage.sources.inputs import MASKS
+from ...system.errors import StorageError
 from ...system.json_text import compact
 
 
@@ -40,14 +42,18 @@ def upgraded(facts: Mapping[str, Any], inputs: Any) -> dict[str, Any]:
     return dict(facts)
 
 
-def is_same_mask(current: object, stored: object) -> bool:
-    """Whether the ``stored`` record of a mask would be the ``current`` one, if this process wrote it.
+def is_same_fact(name: str, current: object, stored: object) -> bool:
+    """Whether the ``stored`` fact of a problem would be the ``current`` one if this process wrote it.
 
-    Releases before 0.10.8 stored a long table as lists, and another build of zlib may pack it as another text.
+    Releases before 0.11 stored long tables as text, and another build of zlib may pack a mask as other bytes.
     """
     if stored == current:
         return True
     try:
-        return compact(Mask.from_dict(stored).json_record()) == current
-    except ValueError:
+        if name == "mask":
+            return compact(Mask.from_dict(stored).json_record()) == current
+        if name == "formula":
+            return score_from_dict({name: stored}).to_dict()[name] == current
+    except (ValueError, StorageError):  # a lost table is not that of this call, or the facts would have been equal
         return False
+    return False

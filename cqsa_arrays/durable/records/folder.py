@@ -15,6 +15,7 @@ from ...storage.base.output_names import PASSES_SUFFIX
 from ...storage.writing.path_limit import check_path_length
 from ...storage.writing.zarr_output import LINKS, NEW_STORE, REPLACED_STORE
 from ...system.atomic_files import refresh_names
+from ...system.binary_tables import NAME as TABLE_NAME
 from ...system.disks import remove_if_present
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
@@ -41,6 +42,7 @@ FOLDER_FILE = re.compile(rf"job{_TEMPORARY}|{WORKER.pattern}{_TEMPORARY}|{CLAIM.
 LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}|setup\.lock")
 JOB_FILE = re.compile(
     rf"(job|void|ended|output|findings|ordered|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
+    rf"|table-{TABLE_NAME}{_TEMPORARY}"
     rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}|{NEW_STORE}|{REPLACED_STORE}|{LINKS}|chunk\.new-{NAME}"
 )
 # Names that jobs of format 1 created.
@@ -195,6 +197,7 @@ class JobPaths:
     dropped = property(_path_method("dropped"))  # the output of a job that is being dropped
     ended = property(_path_method("ended"))  # the record of a job that is being removed
     store = property(_path_method(NEW_STORE))  # the folder of a Zarr output, until it is published
+    table = _path_method("table-{}")  # the numbers of a long table of the mask or the score
     moved = _path_method("moved-{}")
     version = _path_method("version-{}")
     checkpoint = _path_method("lane-{}.{}.{}")  # lane, attempt, number

@@ -12,10 +12,12 @@ from ...planner import DISK, HOST, MAX_LANES, MEMORY, Plan
 from ...planner.assignment import BALANCED, CYCLIC
 from ...storage import Locking
 from ...system.errors import OR_START_OVER, StorageError
+from ...system.json_text import tables_in
 from ...version import __version__
 from .earlier_records import implied_fields, is_unbound, successor_of, upgraded
 from .folder import KEY, JobFolder, JobPaths
 from .record_file import Fields, fields_of, read_record
+from .table_files import attach_files
 from .versions import VERSION
 
 # The name of ``JobRecord.held_values_hash``, in the record and among the attributes of the output.
@@ -38,7 +40,8 @@ class JobRecord:
     with the instruction set ``cpu_arithmetic``, beside a GPU. A job with full hashes of its inputs also has the
     ``coordinates_hash`` of the coordinates that it has copied from them. A job of ``map_rows`` has the
     ``held_values_hash`` of the function that it began with. A job with ``states`` has the ``first_out``, the output
-    that it was begun for, by which a copy of the job finds the original.
+    that it was begun for, by which a copy of the job finds the original. A job ``has_tables`` if its
+    request names tables in files of its directory.
     """
 
     mark: str
@@ -64,6 +67,7 @@ class JobRecord:
     coordinates_hash: str = ""
     held_values_hash: str = ""
     first_out: str = ""
+    has_tables: bool = False
 
     @property
     def is_of_another_release(self) -> bool:
@@ -111,6 +115,7 @@ class JobRecord:
         return replace(
             self, device=plan.device, arithmetic=plan.arithmetic, identity=plan.identity, chosen=choice(plan),
             request=dict(request), moves=self.moves + 1, cpu_lanes=0, cpu_arithmetic="",
+            has_tables=bool(tables_in(request)),
         )  # fmt: skip
 
     def owns_scratch_states(self, folder: JobFolder) -> bool:
@@ -161,6 +166,8 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
             fields = read_record(path)
             fields.text("key", job.key)  # the move must be of this job
             job = replace(job, **_device_fields(fields), moves=job.moves + 1, cpu_lanes=0, cpu_arithmetic="")
+    if job.has_tables:
+        attach_files([job.problem, job.request], paths.directory)
     problem = upgraded(job.problem, job.inputs)
     request = upgraded(job.request, job.inputs)
     return replace(job, problem=problem, request=request, arithmetic=successor_of(job.arithmetic))
@@ -208,4 +215,5 @@ def _device_fields(fields: Fields) -> dict[str, Any]:
         "arithmetic": fields.text("arithmetic", _ARITHMETIC),
         "chosen": chosen.found,
         "request": fields.mapping("request"),
+        "has_tables": "has_tables" in fields.found and fields.flag("has_tables"),
     }

@@ -28,9 +28,11 @@ from ...system.platforms import host
 FORMAT = 5
 # A record has this format if it names an input that is transposed or in parts, which 0.4.0 would misread.
 PARTS_FORMAT = 6
+# A record has this format if it names tables in files of their own, which releases before 0.11 do not know.
+TABLES_FORMAT = 7
 # Format 4 has no file of findings, and format 3 also lacks some fields of the job's record. Format 1 has no records:
 # see ``durable.format1``.
-READABLE_FORMATS = (3, 4, FORMAT, PARTS_FORMAT)
+READABLE_FORMATS = (3, 4, FORMAT, PARTS_FORMAT, TABLES_FORMAT)
 # The largest number that a record may contain.
 MAX_NUMBER = 1 << 100
 # Errors of systems and disks that refuse hard links. Windows reports most refusals as EINVAL, such as OneDrive's.
@@ -75,6 +77,8 @@ def _record_bytes(facts: Mapping[str, Any]) -> bytes:
 
 
 def _format_of(facts: Mapping[str, Any]) -> int:
+    if facts.get("has_tables"):
+        return TABLES_FORMAT
     inputs = facts.get("inputs")
     records = [record for record in inputs.values() if isinstance(record, dict)] if isinstance(inputs, dict) else []
     has_new_form = any(record.keys() & {"parts", "virtual", "transposed"} for record in records)
@@ -94,7 +98,7 @@ def read_record(path: str) -> Fields:
         raise damaged(path, "it is not a record")
     if values.get("format") not in READABLE_FORMATS:
         raise StorageError(
-            f"{path}: the record has format {values.get('format')!r}; this version reads {FORMAT} and {PARTS_FORMAT}."
+            f"{path}: the record has format {values.get('format')!r}; this version reads {FORMAT} to {TABLES_FORMAT}."
             " Resume the job with the version that began it. ", OR_START_OVER,
         )  # fmt: skip
     return Fields(values, path)

@@ -187,7 +187,7 @@ def _recorded_call(path: str, request: Request) -> tuple[dict[str, KnownInput], 
     require_finished(path)
     attributes = describe(path, locking=request.locking).attributes
     try:
-        stored_inputs, stored_attention = read_call(attributes)
+        stored_inputs, stored_attention = read_call(attributes, path, request.locking)
         records = read_inputs(stored_inputs)
         stored = Attention.from_dict(stored_attention)
     except (KeyError, ValueError, RecursionError):

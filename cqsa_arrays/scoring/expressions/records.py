@@ -6,8 +6,14 @@ import math
 from collections.abc import Callable, Collection
 from typing import Any
 
+import numpy as np
+
+from ...system.binary_tables import BinaryTable
 from ...system.json_text import plain
 from .tree import FUNCTIONS, MAX_OPERATIONS, Node, PackedTable, Table
+
+# The text of a record holds tables of up to this many entries. It only names longer ones.
+MAX_LISTED_ENTRIES = 4096
 
 
 def to_json(node: Any) -> Any:
@@ -16,15 +22,40 @@ def to_json(node: Any) -> Any:
 
 
 def json_record(node: Any) -> Any:
-    """Return ``to_json`` as a record of ``system.json_text``, in which tables stay arrays."""
+    """Return ``to_json`` as a record of ``system.json_text``, in which short tables stay arrays."""
     match node:
         case ("table", index, PackedTable() as table):
-            return ["table", json_record(index), table.to_text()]
+            return ["table", json_record(index), _packed_entries(table)]
         case ("table", index, table):
-            return ["table", "difference" if index == table.by_difference else json_record(index), table.numbers]
+            return ["table", "difference" if index == table.by_difference else json_record(index), _entries(table)]
         case tuple():
             return [json_record(part) for part in node]
     return node.json_record() if hasattr(node, "json_record") else node
+
+
+def _entries(table: Table) -> np.ndarray | BinaryTable:
+    if len(table) <= MAX_LISTED_ENTRIES and np.isfinite(table.numbers).all():  # JSON has no NaN and no infinity
+        return table.numbers
+    return BinaryTable.of(table.numbers, "float64")
+
+
+def _packed_entries(table: PackedTable) -> str | BinaryTable:
+    if len(table) <= MAX_LISTED_ENTRIES:
+        return table.to_text()
+    return BinaryTable.of(table.numbers, np.dtype(table.stored_dtype).name)
+
+
+def _read_table(stored: object) -> Table:
+    """Return the table of ``_entries`` or ``_packed_entries``. Releases before 0.11 stored all tables as text."""
+    match stored:
+        case [_, *_] as numbers if all(type(number) is float for number in numbers):  # a table has at least one
+            return Table(numbers)
+        case str():
+            return PackedTable.from_text(stored)
+        case BinaryTable():
+            kind = Table if stored.dtype.kind == "f" else PackedTable
+            return kind(stored.read())
+    raise ValueError(f"not a formula: it has the table {str(stored)[:200]}")
 
 
 def _argument_count(operation: str) -> int:
@@ -37,7 +68,10 @@ def from_json(
     operations: Collection[str],
     read_leaf: Callable[[Any], Node | None] = lambda _: None,
 ) -> Node:
-    """Return the tree that ``to_json`` stored. ``read_leaf`` reads other kinds of nodes. Raises ValueError."""
+    """Return the tree that ``to_json`` stored. ``read_leaf`` reads other kinds of nodes.
+
+    Raises ValueError, or StorageError if the file of a long table has lost it.
+    """
 
     def read(part: object, depth: int) -> Node:
         match part:
@@ -47,12 +81,9 @@ def from_json(
                 return float(part)
             case str() if part in variables:
                 return part
-            # A table has at least one number. ``to_json`` stores its index by key - query as "difference".
-            case ["table", index, [_, *_] as numbers] if all(type(number) is float for number in numbers):
-                table = Table(numbers)
+            case ["table", index, entries]:  # ``to_json`` stores an index by key - query as "difference"
+                table = _read_table(entries)
                 return "table", table.by_difference if index == "difference" else read(index, depth + 1), table
-            case ["table", index, str() as text]:
-                return "table", read(index, depth + 1), PackedTable.from_text(text)
             case [str() as name, *rest] if name in operations and len(rest) == _argument_count(name):
                 return (name, *[read(argument, depth + 1) for argument in rest])
         leaf = read_leaf(part)

@@ -77,12 +77,16 @@ class Table:
 
 
 class PackedTable(Table):
-    """A table of 32-bit integers that records store as text. As a list, a number for each token takes far longer."""
+    """A table of 32-bit integers, which records store in the narrowest type that holds them."""
+
+    @property
+    def stored_dtype(self) -> str:
+        largest = max(map(abs, self.extremes))
+        return next(name for name in _PACKED_TYPES if largest <= np.iinfo(name).max)
 
     def to_text(self) -> str:
-        """Return the narrowest type that holds the numbers, and after a space their bytes in Base64."""
-        largest = max(map(abs, self.extremes))
-        dtype = next(name for name in _PACKED_TYPES if largest <= np.iinfo(name).max)
+        """Return the stored type, and after a space the bytes of the numbers in Base64."""
+        dtype = self.stored_dtype
         return f"{dtype} {base64.b64encode(self.numbers.astype(dtype).data).decode()}"
 
     @classmethod

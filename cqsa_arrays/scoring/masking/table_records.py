@@ -1,9 +1,10 @@
-"""Read and check a table of pieces, which a record stores as five lists or as ``Packed`` text."""
+"""Read and check a table of pieces, which a record stores as five lists or as a ``Packed`` matrix."""
 
 from __future__ import annotations
 
 import numpy as np
 
+from ...system.binary_tables import BinaryTable
 from ...system.json_text import Packed
 from .tables import END, HIGH, LOW, START, Table
 
@@ -13,7 +14,10 @@ _ROWS = 5
 def read_table(stored: object) -> Table | None:
     """Return the table of a record in either form; None if it is invalid. Releases before 0.10.8 listed all tables."""
     try:
-        table = Packed.from_text(stored, _ROWS).matrix if isinstance(stored, str) else _of_lists(stored)
+        if isinstance(stored, (str, BinaryTable)):
+            table = Packed.from_stored(stored, _ROWS).matrix
+        else:
+            table = _of_lists(stored)
     except (ValueError, OverflowError):
         return None
     return table if _is_valid(table) else None

@@ -10,6 +10,8 @@ PART_SUFFIX = ".part"
 JOB_SUFFIX = ".job"
 # Likewise for the earlier passes of a call that has several.
 PASSES_SUFFIX = ".passes"
+# The group of an output that holds the long tables of its mask and score. Lists of a file's arrays leave it out.
+TABLES = "cqsa_tables"
 # The limit of most file systems for the name of a folder, which a Zarr array is. That of netCDF is 256.
 MAX_NAME_BYTES = 255
 # Programs take arrays of these names for the inputs or the results of attention.
@@ -18,6 +20,16 @@ RESERVED_NAMES = ("out", "lse", "q", "k", "v")
 _NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
 # netCDF's tools refuse to copy or change a file with other names. See "Permitted characters" in its users' guide.
 _NETCDF_NAME = re.compile(r"[A-Za-z0-9_\x80-\U0010ffff][^\x7f]*(?<! )")
+
+
+def table_name(name: str) -> str:
+    """Return the name of the array of an output that holds the table ``name``."""
+    return f"{TABLES}/{name}"
+
+
+def is_table_name(name: str) -> bool:
+    """Whether an array of a flat file or a Zarr group is a table, and so neither a result nor an input."""
+    return name.startswith(table_name(""))
 
 
 def is_storable_name(name: object, *, is_netcdf: bool = False) -> bool:

@@ -11,6 +11,7 @@ import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import joined_words
+from ..base.output_names import is_table_name
 from ..base.signatures import WRITE_AGAIN
 
 # The elements of new arrays begin at multiples of this many bytes.
@@ -47,11 +48,19 @@ class FlatArray:
 
 @dataclass(frozen=True, slots=True)
 class FlatFile:
-    """The arrays of a file of the format ``kind`` by name, and its attributes."""
+    """The arrays of a file of the format ``kind`` by name, and its attributes. An output may also have ``tables``."""
 
     kind: str
     arrays: Mapping[str, FlatArray]
     attributes: Mapping[str, object] = field(default_factory=dict)
+    tables: Mapping[str, FlatArray] = field(default_factory=dict)
+
+    @classmethod
+    def with_tables(cls, kind: str, arrays: Mapping[str, FlatArray], attributes: Mapping[str, object]) -> FlatFile:
+        """Return the file of ``arrays``, among which may be the tables of an output."""
+        tables = {name: array for name, array in arrays.items() if is_table_name(name)}
+        others = {name: array for name, array in arrays.items() if name not in tables}
+        return cls(kind, others, attributes, tables)
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,8 @@ NumPy's own reader evaluates the header as Python, which fails in many ways on a
 parsed here.
 
 ``numpy.save`` appends to an open file, and ``numpy.load`` reads the arrays of such a file one by one. Outputs use this:
-first comes "out", which ``numpy.load(path)`` returns, then "lse", then the text of their record as an array of bytes.
+first comes "out", which ``numpy.load(path)`` returns, then "lse" and any tables, then the text of their record as
+an array of bytes.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ def read(path: str) -> FlatFile:
         # Look for further arrays that end with the record of an output, which names them.
         arrays = [first]
         with suppress(StorageError):  # no further array follows
-            while arrays[-1].unusable is None and len(arrays) <= _MAX_ARRAYS:
+            while _may_have_record(arrays):
                 file.seek(arrays[-1].offset + arrays[-1].nbytes)
                 array = read_header(file, path)
                 check_end(array, path, size)
@@ -67,6 +68,12 @@ def read(path: str) -> FlatFile:
                         return _output_file(arrays, file.read(array.nbytes))
                 arrays.append(array)
     return FlatFile(KIND, {WHOLE_FILE: first})
+
+
+def _may_have_record(arrays: list[FlatArray]) -> bool:
+    """Whether to look behind these first ``arrays``. An output has any number of tables, but all are aligned."""
+    last = arrays[-1]
+    return last.unusable is None and (len(arrays) <= _MAX_ARRAYS or last.offset % ALIGNMENT == 0)
 
 
 def _refuse_raw_file(file: IO[bytes], path: str) -> None:
@@ -84,7 +91,7 @@ def _output_file(arrays: list[FlatArray], record: bytes) -> FlatFile:
     """Give ``arrays`` the names and layouts in ``record``. Raises ValueError if it is not their record."""
     attributes, layouts = read_record(record)
     named = {name: replace(array, layout=layouts[name]) for name, array in zip(layouts, arrays, strict=True)}
-    return FlatFile(KIND, named, attributes)
+    return FlatFile.with_tables(KIND, named, attributes)
 
 
 def read_header(file: IO[bytes], path: str) -> FlatArray:

@@ -81,7 +81,7 @@ def _parse_header(path: str, text: bytes, size: int) -> FlatFile:
         _check_places(arrays, header, data_start, size)
     except (ValueError, RecursionError) as error:
         raise damaged(path, error) from error
-    return FlatFile(KIND, arrays, {**metadata, **attributes})
+    return FlatFile.with_tables(KIND, arrays, {**metadata, **attributes})
 
 
 def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

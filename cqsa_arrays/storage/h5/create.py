@@ -7,10 +7,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import h5py
 import numpy as np
-from h5py import h5d, h5f, h5p, h5s, h5t
+from h5py import h5d, h5f, h5g, h5p, h5s, h5t
 
+from ...system.binary_tables import BinaryTable
 from ...system.errors import as_storage_error
 from ..base.dtypes import BFLOAT16
+from ..base.output_names import TABLES
 from ..flat import FlatArray, FlatFile
 from ..metadata.attached import link_attributes, root_attributes
 from ..metadata.coordinate_variable import Variable, plain_value
@@ -28,7 +30,8 @@ DATA_ALIGNMENT = 4096
 
 def write_structure(
     path: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
-    allocate: Callable[[Output, int], None], coordinates: Sequence[Variable] = (), *, is_netcdf: bool = False,
+    allocate: Callable[[Output, int], None], coordinates: Sequence[Variable] = (), tables: Sequence[BinaryTable] = (),
+    *, is_netcdf: bool = False,
 ) -> list[int]:  # fmt: skip
     """Give the empty file ``path`` a contiguous dataset for each output, and return their byte offsets.
 
@@ -49,6 +52,8 @@ def write_structure(
         linking = link_attributes(written, {output.name: output.dimensions for output in outputs})
         for name, own in linking.items():
             write_attributes(file[name], own, is_netcdf=is_netcdf)
+        if tables:
+            _write_tables(file, tables, len(dimension_ids), is_netcdf)
         for name, target in links.items():
             file[name] = file[target]
         dimensions = {variable.name: variable.dimensions for variable in written}
@@ -148,6 +153,20 @@ def _create_dimensions(file: h5py.File, outputs: Sequence[Output], variables: Se
             scale.make_scale(f"{DIMENSION_MARK}{length:10d}")
         file[name].attrs["_Netcdf4Dimid"] = np.int32(number)
     return {name: number for number, name in enumerate(lengths)}
+
+
+def _write_tables(file: h5py.File, tables: Sequence[BinaryTable], first_dimension: int, is_netcdf: bool) -> None:
+    """Store ``tables`` in a group, where xarray does not take them for results. Each is its own netCDF dimension."""
+    properties = h5p.create(h5p.GROUP_CREATE)
+    properties.set_obj_track_times(False)
+    if is_netcdf:
+        properties.set_link_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
+        properties.set_attr_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
+    group = h5py.Group(h5g.create(file.id, TABLES.encode(), gcpl=properties))
+    for number, table in enumerate(tables, first_dimension):
+        dataset = group.create_dataset(table.name, data=table.read(), track_times=False, track_order=is_netcdf)
+        dataset.make_scale(table.name)
+        dataset.attrs["_Netcdf4Dimid"] = np.int32(number)
 
 
 def _attach_dimensions(dataset: h5py.Dataset, dimensions: Sequence[str], dimension_ids: Mapping[str, int]) -> None:

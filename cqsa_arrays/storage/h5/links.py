@@ -13,6 +13,7 @@ from h5py import h5l, h5o
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.wording import Choice, joined_words
+from ..base.output_names import TABLES
 from ..base.signatures import WRITE_AGAIN
 from ..metadata.conventions import refuse_group
 from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
@@ -206,7 +207,8 @@ def _places(name: str, origin: str, variable: str, own_prefix: str) -> Iterator[
 def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | External | StorageError]]:
     """Yield the names of the datasets and external links of ``file`` in order, with the object or its error.
 
-    Each group is visited once, however many names it has. Raises StorageError if the root itself is damaged.
+    Each group is visited once, however many names it has. The tables of an output are left out. Raises StorageError if
+    the root itself is damaged.
     """
     pending: list[tuple[bytes, External | None]] = [(b"/", None)]
     visited = set()
@@ -220,7 +222,7 @@ def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | External | S
                 node = file[name]
                 if isinstance(node, h5py.Dataset):
                     yield decoded(name), node
-                elif isinstance(node, h5py.Group):
+                elif isinstance(node, h5py.Group) and decoded(name) != f"/{TABLES}":
                     address = h5o.get_info(node.id).addr
                     if address not in visited:
                         visited.add(address)

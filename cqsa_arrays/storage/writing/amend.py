@@ -35,13 +35,14 @@ def attribute_patch(path: str, attributes: Mapping[str, object]) -> Patch:
 
 
 def _flat_patch(flat: FlatFile, attributes: dict[str, object]) -> Patch:
+    arrays = {**flat.arrays, **flat.tables}
     if flat.kind == npy.KIND:
-        return npy.new_file(flat.arrays, attributes).pieces[-1:]  # only the record at the end changes
+        return npy.new_file(arrays, attributes).pieces[-1:]  # only the record at the end changes
     # The header of safetensors lies before the arrays and cannot grow. Make room by removing the several hundred spaces
     # in the JSON text of the plan. If the arrays would still move, write nothing.
     attributes["plan"] = json.dumps(json.loads(str(attributes["plan"])), separators=(",", ":"))
-    offsets = [array.offset for array in flat.arrays.values()]
-    amended = safetensors.new_file(flat.arrays, attributes, offsets[0])
+    offsets = [array.offset for array in arrays.values()]
+    amended = safetensors.new_file(arrays, attributes, offsets[0])
     return amended.pieces if amended.offsets == offsets else []
 
 

@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ...system.binary_tables import BinaryTable
 from ...system.disks import (
     NO_ROOM_ERRNOS,
     SEPARATORS,
@@ -24,6 +25,7 @@ from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
 from ...system.units import format_bytes
 from ..base.dtypes import SLICE_BYTES
+from ..base.output_names import table_name
 from ..base.signatures import WRITE_AGAIN
 from ..flat import flat_file, npy, safetensors
 from ..flat.array import FlatArray, check_end
@@ -56,9 +58,14 @@ def has_named_dimensions(path: str) -> bool:
     return extension_of(path) not in (".npy", ".safetensors")
 
 
+def stored_bytes(outputs: Sequence[Output], tables: Sequence[BinaryTable]) -> int:
+    """Return the size of the arrays of a file, without its coordinates."""
+    return sum(output.size_bytes for output in outputs) + sum(table.size_bytes for table in tables)
+
+
 def create_contiguous(
     part: str, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
-    *, sync: bool, coordinates: Sequence[Variable] = (), allowed_bits: int = 0o777,
+    *, sync: bool, coordinates: Sequence[Variable] = (), tables: Sequence[BinaryTable] = (), allowed_bits: int = 0o777,
 ) -> list[int]:  # fmt: skip
     """Create the file ``part`` in the format of ``extension``, and return the byte offsets of its ``outputs``.
 
@@ -66,7 +73,7 @@ def create_contiguous(
     elements of the outputs is on disk if ``sync``. If the disk is full, raises StorageError with the size needed.
     After an error or an interrupt, no file is left. The file has no permissions but ``allowed_bits``.
     """
-    size_bytes = sum(output.size_bytes for output in outputs)
+    size_bytes = stored_bytes(outputs, tables)
     if extension not in FLAT_FORMATS:
         size_bytes += sum(math.prod(variable.shape) * variable.dtype.itemsize for variable in coordinates)
     try:
@@ -76,10 +83,10 @@ def create_contiguous(
             undo.callback(host.remove, part)  # O_EXCL ensures that the file is ours
             with open(descriptor, "wb", buffering=0):  # only to close the descriptor
                 if extension in FLAT_FORMATS:
-                    offsets = _write_flat_file(descriptor, extension, outputs, attributes)
+                    offsets = _write_flat_file(descriptor, extension, outputs, attributes, tables)
                 else:
                     offsets = hdf5.write_structure(
-                        part, outputs, attributes, links, partial(_allocate, descriptor), coordinates,
+                        part, outputs, attributes, links, partial(_allocate, descriptor), coordinates, tables,
                         is_netcdf=extension in NETCDF_EXTENSIONS,
                     )  # fmt: skip
                 if needs_mark(attributes):
@@ -108,19 +115,26 @@ def _allocate(descriptor: int, output: Output, offset: int) -> None:
 
 
 def _write_flat_file(
-    descriptor: int, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object]
-) -> list[int]:
-    """Allocate the arrays of a flat file, write all else, and return their byte offsets."""
+    descriptor: int, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object],
+    tables: Sequence[BinaryTable],
+) -> list[int]:  # fmt: skip
+    """Allocate the outputs in a flat file, write all else, and return their byte offsets."""
     arrays = {
         output.name: FlatArray(output.physical_shape, output.dtype, 0, layout=output.layout_name) for output in outputs
     }
+    arrays |= {table_name(table.name): FlatArray(table.shape, table.dtype, 0) for table in tables}
     content = FLAT_FORMATS[extension].new_file(arrays, attributes)
-    for output, offset in zip(outputs, content.offsets, strict=True):
+    output_offsets = content.offsets[: len(outputs)]
+    table_offsets = content.offsets[len(outputs) :]
+    for output, offset in zip(outputs, output_offsets, strict=True):
         _allocate(descriptor, output, offset)
+    for table, offset in zip(tables, table_offsets, strict=True):
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        write_all(descriptor, table.read().data.cast("B"))
     for position, piece in content.pieces:
         os.lseek(descriptor, position, os.SEEK_SET)
         write_all(descriptor, piece)
-    return content.offsets
+    return output_offsets
 
 
 def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], marks: Mapping[str, object]) -> list[int]:

@@ -14,6 +14,7 @@ from typing import Any, Protocol, Self
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.binary_tables import BinaryTable
 from ...system.disks import mark_in_use, sync_directory
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
@@ -24,7 +25,7 @@ from ..base.rows import JOINED_BYTES, Rows, paged_pieces
 from ..metadata.coordinate_variable import Variable
 from ..sources.stored_array import Output
 from . import zarr_output
-from .creation import contiguous_offsets, create_contiguous, extension_of, require_room
+from .creation import contiguous_offsets, create_contiguous, extension_of, require_room, stored_bytes
 from .leftovers import remove_leftover, remove_mark
 from .partfile import check_netcdf_dtype, check_target
 
@@ -95,6 +96,7 @@ class OutputFile:
         attributes: Mapping[str, object],
         links: Mapping[str, str] = {},
         coordinates: Sequence[Variable] = (),
+        tables: Sequence[BinaryTable] = (),
         overwrite: bool = False,
         inputs: Sequence[str] = (),
         part: str | None = None,
@@ -104,6 +106,7 @@ class OutputFile:
 
         ``attributes`` are stored in the file's root, nested ones as JSON text, and ``links`` are further names in HDF5.
         The ``coordinates`` go into an HDF5 file at once, and into a Zarr store when ``finish`` makes it.
+        ``tables`` are those that the attributes name.
         ``inputs`` are paths that must not be overwritten. An existing file is refused without ``overwrite``, and is not
         changed before ``finish``. ``part`` is the name of the unfinished file of a job that can be resumed. Without
         ``sync`` the file is never flushed. It is no more readable than a file that it is to replace.
@@ -120,13 +123,14 @@ class OutputFile:
         part = part or path + PART_SUFFIX
         remove_leftover(part)
         if zarr_output.is_zarr_name(path):  # ``part`` is then an .npy file, which is copied to the store at the end
-            zarr_output.require_space(part, sum(output.size_bytes for output in outputs))
+            zarr_output.require_space(part, stored_bytes(outputs, tables))
             attributes = {**attributes, zarr_output.DIMENSIONS: [output.dimensions for output in outputs]}
         extension = extension_of(path)
         allowed_bits = host.allowed_bits(path)
         offsets = create_contiguous(
-            part, extension, outputs, attributes, links, sync=sync, coordinates=coordinates, allowed_bits=allowed_bits
-        )
+            part, extension, outputs, attributes, links, sync=sync, coordinates=coordinates, tables=tables,
+            allowed_bits=allowed_bits,
+        )  # fmt: skip
         output_file = cls(path, part, outputs, offsets, overwrite=overwrite, write=True)
         output_file._coordinates = coordinates
         with ExitStack() as undo:
@@ -314,14 +318,16 @@ def _write_joined(file: Writer, rows: Rows, batch: Range, heads: Range, block: n
         del stored  # before the next one is allocated
 
 
-def require_output_space(path: str, outputs: Sequence[Output], other_bytes: int = 0, *, freed_bytes: int = 0) -> None:
-    """Raise StorageError unless the disk of ``path`` has room for a file of ``outputs``, and for ``other_bytes``.
+def require_output_space(
+    path: str, outputs: Sequence[Output], tables: Sequence[BinaryTable], other_bytes: int = 0, *, freed_bytes: int = 0
+) -> None:
+    """Raise StorageError unless the disk of ``path`` has room for a file of these arrays, and for ``other_bytes``.
 
     It is for calls that work long before ``OutputFile.create``, which compares again. Before that, the caller
     removes files of ``freed_bytes``.
     """
     part = path + PART_SUFFIX
-    size_bytes = sum(output.size_bytes for output in outputs)
+    size_bytes = stored_bytes(outputs, tables)
     if zarr_output.is_zarr_name(path):  # a store is copied from a file at the end
         if not freed_bytes:
             zarr_output.require_space(part, size_bytes)  # its error says so

@@ -26,6 +26,7 @@ from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
 from ..base.dtypes import BFLOAT16
+from ..base.output_names import TABLES
 from ..base.rawfile import CHECKSUM_BYTES, RawFile
 from ..flat import FlatArray, FlatFile, npy
 from ..integrity.content import Check, never_stop
@@ -53,7 +54,7 @@ MAX_CHUNK_BYTES = 8 << 20
 ARRAYS = "cqsa_arrays"
 METADATA = "zarr.json"
 _GROUP_FILES = {METADATA, ".zgroup"}
-_OUTPUT_FILES = {*_GROUP_FILES, "out", "lse", ".zattrs", ".zmetadata", ".DS_Store"}
+_OUTPUT_FILES = {*_GROUP_FILES, "out", "lse", TABLES, ".zattrs", ".zmetadata", ".DS_Store"}
 # Errors of renaming a folder to a name that is taken.
 _NAME_TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
 
@@ -230,7 +231,7 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     dimensions = _stored_dimensions(header)
     chunk_lengths = _chunk_lengths(header.arrays, dimensions)
     # The metadata of each array, which the group repeats. Arrays that are not outputs are the coordinates.
-    members = {name: _read_metadata(store, name) for name in sorted(_arrays_in(store) - header.arrays.keys())}
+    members = {name: _read_metadata(store, name) for name in sorted(_arrays_in(store) - {*header.arrays, TABLES})}
     coordinates = {name: metadata["dimension_names"] for name, metadata in members.items()}
     if coordinates:
         attributes[COORDINATES] = list(coordinates)
@@ -240,20 +241,44 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
         for name, array in header.arrays.items():
             folder = os.path.join(store, name)
             chunk = [chunk_lengths[dimension] for dimension in dimensions[name]]
-            with suppress(FileExistsError):
-                os.mkdir(folder)
-            for index, path in _chunk_files(folder, array.shape, chunk):
-                if not os.path.exists(path):
-                    with _new_file(path, staging) as target:
-                        _copy_chunk(source, array, chunk, index, target)
-                    check()
+            _copy_array(source, array, chunk, folder, staging, check)
             own_attributes = layout_attributes(array.layout, dimensions[name], array.shape, is_plain_hdf5=False)
             own_attributes |= links[name]
             members[name] = _array_metadata(array.shape, array.dtype, chunk, dimensions[name], own_attributes)
             _write_metadata(folder, members[name], staging)
+        if header.tables:
+            members |= _copy_tables(source, header.tables, staging, check)
     consolidated = {"kind": "inline", "must_understand": False, "metadata": members}  # xarray warns without them
     group = {"zarr_format": 3, "node_type": "group", "attributes": attributes, "consolidated_metadata": consolidated}
     _write_metadata(store, group, staging)
+
+
+def _copy_array(source: RawFile, array: FlatArray, chunk: list[int], folder: str, staging: str, check: Check) -> None:
+    """Copy the chunks that ``folder`` lacks."""
+    with suppress(FileExistsError):
+        os.mkdir(folder)
+    for index, path in _chunk_files(folder, array.shape, chunk):
+        if not os.path.exists(path):
+            with _new_file(path, staging) as target:
+                _copy_chunk(source, array, chunk, index, target)
+            check()
+
+
+def _copy_tables(source: RawFile, tables: Mapping[str, FlatArray], staging: str, check: Check) -> dict[str, Any]:
+    """Copy ``tables`` to a group of the store, and return the metadata of that group and its arrays by name."""
+    store = os.path.join(staging, NEW_STORE)
+    with suppress(FileExistsError):
+        os.mkdir(os.path.join(store, TABLES))
+    members = {}
+    for name, array in tables.items():
+        folder = os.path.join(store, name)
+        chunk = list(chunk_shape(array.shape, array.dtype.itemsize))
+        _copy_array(source, array, chunk, folder, staging, check)
+        members[name] = _array_metadata(array.shape, array.dtype, chunk, [os.path.basename(name)], {})
+        _write_metadata(folder, members[name], staging)
+    group = {"zarr_format": 3, "node_type": "group", "attributes": {}}
+    _write_metadata(os.path.join(store, TABLES), group, staging)
+    return {TABLES: group, **members}
 
 
 def _arrays_in(store: str) -> set[str]:

@@ -11,6 +11,7 @@ import os
 import posixpath
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from typing import IO, Any
 
@@ -23,6 +24,7 @@ from ...system.library_internals import reset_zarr_loop_without_thread
 from ..base.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..base.dtypes import BFLOAT16, element_dtype
 from ..base.layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
+from ..base.output_names import is_table_name
 from ..base.signatures import first_bytes
 from ..boxes.sliced import SlicedBoxes
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged, missing_array
@@ -116,12 +118,15 @@ def elements(path: str, name: str, argument: str) -> np.ndarray | None:
 
 
 def names(path: str) -> list[str] | None:
-    """Return the names of all arrays of a store, ``WHOLE_FILE`` if it is itself one; None if ``path`` is no store."""
+    """Return the names of all arrays of a store, ``WHOLE_FILE`` if it is itself one; None if ``path`` is no store.
+
+    The tables of an output are left out.
+    """
     if metadata_file(path) is not None:
         return [WHOLE_FILE]
     if is_group(path):
-        return list(_names_in_folder(path))
-    return sorted(_zipped_arrays(path)) or None
+        return list(filterfalse(is_table_name, _names_in_folder(path)))
+    return sorted(filterfalse(is_table_name, _zipped_arrays(path))) or None
 
 
 def _zipped_arrays(path: str) -> dict[str, str]:

@@ -1,0 +1,50 @@
+"""Read the long tables of a mask or a score from the output whose attributes name them."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from ...system.binary_tables import BinaryTable
+from ...system.errors import ArgumentError, StorageError, as_storage_error
+from .. import flat
+from ..base.output_names import table_name
+from ..zarr import store as zarr_store
+from .inspection import Locking, opened
+
+
+def read_output_table(path: str, locking: Locking, table: BinaryTable) -> np.ndarray:
+    """Return the numbers of ``table`` in the output ``path``. Raises StorageError if they are missing or damaged."""
+    name = table_name(table.name)
+    fault = (
+        f"{path}: its array {name} is missing or damaged. That is a table of the call's mask or score. Use the file"
+        " that the call has written, or compute the result again."
+    )
+    try:
+        numbers = _stored_numbers(path, locking, table)
+    except ArgumentError as error:  # there is no such array
+        raise StorageError(fault) from error
+    if numbers is None or not table.matches(numbers):
+        raise StorageError(fault)
+    return numbers
+
+
+def _stored_numbers(path: str, locking: Locking, table: BinaryTable) -> np.ndarray | None:
+    """Read the array of ``table``; None if it has another shape, which may not fit in memory."""
+    name = table_name(table.name)
+    if zarr_store.is_store(path):
+        stored = zarr_store.stored(path, name, "path", None)
+        return zarr_store.elements(path, name, "path") if stored and stored.shape == table.shape else None
+    header = flat.flat_file(path)
+    if header is not None:
+        array = header.tables.get(name)
+        if array is None or array.shape != table.shape:
+            return None
+        with as_storage_error(path):
+            return np.fromfile(path, array.dtype, table["length"], offset=array.offset)
+    with opened(path, locking) as file:
+        from ..h5.links import External, find
+
+        dataset = find(file, name, "path")
+        if isinstance(dataset, External) or dataset.is_virtual or dataset.external:  # these would open other files
+            return None
+        return dataset[...] if (dataset.shape, dataset.dtype) == (table.shape, table.dtype) else None

@@ -1,0 +1,331 @@
+"""Jobs and outputs only name a long table in their JSON, and hold its numbers as bytes."""
+
+import json
+import os
+import shutil
+import tracemalloc
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.cli import main
+from cqsa_arrays.durable.records.call_record import record_path
+from cqsa_arrays.durable.records.record_file import read_record
+from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
+from cqsa_arrays.scoring.expressions.records import from_json, json_record
+from cqsa_arrays.scoring.expressions.tree import PackedTable, Table
+from cqsa_arrays.storage import Layout, Output, OutputFile, describe
+from cqsa_arrays.storage.lookup.output_tables import read_output_table
+from cqsa_arrays.storage.writing.amend import attribute_patch
+from cqsa_arrays.system.binary_tables import BinaryTable, attach_tables, names_a_table
+from cqsa_arrays.system.json_text import json_text, tables_in
+
+QUERIES = 96
+KEYS = 5000
+RNG = np.random.default_rng(0)
+Q = RNG.random((QUERIES, 2))
+K = RNG.random((KEYS, 2))
+WIDTHS = RNG.uniform(0.5, 2, KEYS)
+RESIDUES = RNG.integers(0, 11, KEYS)
+FORMATS = ["out.h5", "out.nc", "out.npy", "out.safetensors", "out.zarr"]
+DURABLE = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint=0)
+
+
+@pytest.fixture(autouse=True)
+def _inputs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    np.save("q.npy", Q)
+    np.save("k.npy", K)
+
+
+def keywords(widths=WIDTHS):
+    width = cqsa.table(widths)
+    residue = cqsa.table(RESIDUES)
+    return {
+        "score": lambda squared_distance, key: -squared_distance / width[key],
+        "mask": cqsa.visible(lambda query, key: (residue[key] + query) % 3 > 0),
+        "device": "cpu",
+    }
+
+
+def attend(out, widths=WIDTHS, **options):
+    return cqsa.attention("q.npy", "k.npy", "k.npy", **keywords(widths), out=out, **options)
+
+
+def backward(widths=WIDTHS, **options):
+    return cqsa.attention_backward("q.npy", "k.npy", "k.npy", "q.npy", **keywords(widths), **options)
+
+
+def assert_attention(out):
+    weights = np.exp(-((Q[:, None] - K) ** 2).sum(-1) / WIDTHS) * ((RESIDUES + np.arange(QUERIES)[:, None]) % 3 > 0)
+    np.testing.assert_allclose(np.asarray(out), weights @ K / weights.sum(1, keepdims=True), rtol=1e-12)
+
+
+def stop_early(call, chance=1):
+    """Stop a durable call at a chance to commit. At chance 0, it has computed nothing."""
+    chances = count()
+    reached = LaneCheckpoint.reached
+
+    def stopping(checkpoint, *position):
+        if next(chances) == chance:
+            checkpoint._stop.ask("test")
+        reached(checkpoint, *position)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LaneCheckpoint, "reached", stopping)
+        with pytest.raises(cqsa.JobStopped):
+            call(options=DURABLE)
+
+
+def files_of(path):
+    return [path] if path.is_file() else [file for file in path.rglob("*") if file.is_file()]
+
+
+def damage_widths(path):
+    """Change one bit of WIDTHS in the first file at or below ``path`` that holds them."""
+    file = next(file for file in files_of(Path(path)) if WIDTHS.tobytes() in file.read_bytes())
+    content = bytearray(file.read_bytes())
+    content[content.index(WIDTHS.tobytes()) + 800] ^= 1
+    file.write_bytes(content)
+
+
+# ---- outputs
+
+
+@pytest.mark.parametrize("out", FORMATS)
+def test_an_output_holds_each_table_once_and_lists_only_its_results(out):
+    assert_attention(attend(out))
+    content = b"".join(file.read_bytes() for file in files_of(Path(out)))
+    assert (content.count(WIDTHS.tobytes()), content.count(RESIDUES.astype("<f8").tobytes())) == (1, 1)
+    assert len(content) < 2 * 8 * KEYS + 50_000
+    assert sorted(dataset.name.strip("/") for dataset in describe(out).datasets) == ["lse", "out"]
+    assert cqsa.verify(out, rows=8).passed
+    assert_attention(attend(out, options=cqsa.Options(overwrite=True)))
+
+
+@pytest.mark.parametrize("out", FORMATS)
+def test_a_damaged_table_of_an_output_is_refused(out):
+    attend(out)
+    damage_widths(out)
+    with pytest.raises(cqsa.StorageError, match=r"its array cqsa_tables/\w{32} is missing or damaged"):
+        cqsa.verify(out)
+    assert_attention(cqsa.open(f"{out}:/out"))
+
+
+@pytest.mark.parametrize("out", ["out.h5", "out.zarr"])
+def test_a_missing_table_of_an_output_is_refused(out):
+    attend(out)
+    if out == "out.zarr":
+        shutil.rmtree("out.zarr/cqsa_tables")
+    else:
+        with h5py.File(out, "r+") as file:
+            del file["cqsa_tables"]
+    with pytest.raises(cqsa.StorageError, match="is missing or damaged"):
+        cqsa.verify(out)
+    with pytest.raises(cqsa.StorageError, match="is missing or damaged"):
+        backward(forward=out)
+
+
+@pytest.mark.parametrize(("out", "engine"), [("out.nc", "netcdf4"), ("out.nc", "h5netcdf"), ("out.zarr", "zarr")])
+def test_xarray_sees_only_the_results(out, engine):
+    xarray = pytest.importorskip("xarray")
+    pytest.importorskip(engine.replace("netcdf4", "netCDF4"))
+    attend(out)
+    with xarray.open_dataset(out, engine=engine) as dataset:
+        assert sorted(dataset.variables) == ["lse", "out"]
+        assert_attention(dataset["out"])
+
+
+def test_other_libraries_read_the_results_and_the_tables():
+    netcdf4, zarr, safetensors = map(pytest.importorskip, ("netCDF4", "zarr", "safetensors.numpy"))
+    for out in FORMATS:
+        attend(out)
+    *_, table = json.loads(describe("out.h5").attributes["formula"])["node"][-1]
+    name = f"cqsa_tables/{table['binary']}"
+    with netcdf4.Dataset("out.nc", "a") as netcdf, h5py.File("out.h5") as hdf5:
+        netcdf.createDimension("added", 3)
+        netcdf.createVariable("more", "f4", ["added"])[:] = 1
+        for file in (netcdf, hdf5, zarr.open_group("out.zarr"), safetensors.load_file("out.safetensors")):
+            assert_attention(file["out"][...])
+            np.testing.assert_array_equal(file[name][...], WIDTHS)
+    assert cqsa.verify("out.nc", rows=4).passed
+    assert_attention(np.load("out.npy"))
+
+
+@pytest.mark.parametrize("out", ["out.npy", "out.safetensors"])
+def test_a_flat_file_keeps_many_tables_when_it_gets_an_attribute(out):
+    tables = [BinaryTable.of(np.arange(number, 50.0), "int8") for number in range(20)]
+    outputs = [Output("out", (1, 1, 3, 1), np.dtype("f4"), Layout("nd"))]
+    OutputFile.create(out, outputs, attributes={"plan": "{}"}, tables=tables).finish()
+    with open(out, "r+b") as file:
+        for position, data in attribute_patch(out, {"added": "text"}):
+            file.seek(position)
+            file.write(data)
+    assert describe(out).attributes["added"] == "text"
+    assert [read_output_table(out, None, table)[0] for table in tables] == list(range(20))
+
+
+def test_an_output_serves_as_the_forward_pass_of_the_same_table_only():
+    attend("out.h5")
+    for gradient, expected in zip(backward(forward="out.h5"), backward(), strict=True):
+        np.testing.assert_allclose(gradient, expected, rtol=1e-9, atol=1e-13)
+    with pytest.raises(cqsa.ArgumentError, match="another formula"):
+        backward(WIDTHS[::-1], forward="out.h5")
+
+
+def test_the_free_space_must_hold_the_tables_of_a_job_twice(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.system.disks.free_disk_bytes", lambda folder: 3 * 8 * KEYS)
+    with pytest.raises(cqsa.StorageError, match=r"needs 15\d(\.\d)? KiB"):
+        attend("out.h5", options=DURABLE)
+
+
+# ---- jobs
+
+
+@pytest.mark.parametrize("out", FORMATS)
+def test_a_job_resumes_from_its_folder_alone(out):
+    stop_early(partial(attend, out))
+    assert 0 < cqsa.status(out).share < 1
+    assert os.path.getsize(f"{out}.job/job") < 5000
+    assert read_record(f"{out}.job/job").integer("format") == 7  # earlier releases refuse it
+    assert main(["verify", out, "--partial", "--rows", "4"]) == 0
+    assert_attention(cqsa.resume(out))
+    assert cqsa.verify(out, rows=8).passed
+    assert sorted(os.listdir()) == sorted(["q.npy", "k.npy", out])
+
+
+def test_the_command_resumes_a_job_to_the_same_bits():
+    stop_early(partial(attend, "stopped.nc"))
+    assert main(["resume", "stopped.nc"]) == 0
+    np.testing.assert_array_equal(cqsa.open("stopped.nc:/out")[...], attend("whole.nc", options=DURABLE)[...])
+
+
+def test_a_call_of_several_passes_resumes_from_its_folder_alone():
+    stop_early(partial(backward, out="out.h5"))
+    assert read_record(record_path("out.h5")).integer("format") == 7
+    for gradient, expected in zip(cqsa.resume("out.h5"), backward(), strict=True):
+        np.testing.assert_allclose(gradient, expected, rtol=1e-9, atol=1e-13)
+    assert cqsa.verify("out.h5", rows=4).passed
+    assert sorted(os.listdir()) == ["k.npy", "out.h5", "q.npy"]
+
+
+@pytest.mark.parametrize("call", [attend, backward])
+def test_one_other_bit_of_a_table_makes_another_job(call):
+    widths = WIDTHS.copy()
+    widths[1234] = np.nextafter(widths[1234], 3)
+    stop_early(partial(call, out="out.h5"))
+    with pytest.raises(cqsa.ArgumentError, match=r"^formula.*has another one"):
+        call(out="out.h5", widths=widths, options=DURABLE)
+    call(out="out.h5", options=DURABLE)
+    call(out="out.h5", options=DURABLE)  # it finds its result
+    with pytest.raises(cqsa.ArgumentError, match="already exists"):
+        call(out="out.h5", widths=widths, options=DURABLE)
+
+
+@pytest.mark.parametrize("lose", [os.remove, damage_widths, partial(os.truncate, length=80)])
+@pytest.mark.parametrize(("call", "folder"), [(attend, "out.h5.job"), (backward, "out.h5.passes")])
+def test_a_lost_table_stops_resume_until_the_call_is_repeated(call, folder, lose):
+    stop_early(partial(call, out="out.h5"))
+    [path] = (path for path in Path(folder).glob("*/table-*") if path.read_bytes() == WIDTHS.tobytes())
+    lose(path)
+    assert 0 < cqsa.status("out.h5").share < 1
+    with pytest.raises(cqsa.StorageError, match="table of 5,000 numbers is missing or damaged"):
+        cqsa.resume("out.h5")
+    stop_early(partial(call, out="out.h5"), chance=0)
+    cqsa.resume("out.h5")
+    assert cqsa.verify("out.h5", rows=4).passed
+
+
+def test_a_short_table_with_nan_and_infinity_resumes():
+    widths = np.linspace(1, 2, QUERIES)
+    widths[[3, 5]] = np.nan, np.inf
+    width = cqsa.table(widths)
+    call = partial(cqsa.log_sum_exp, "q.npy", "k.npy", device="cpu", out="out.h5")
+    call = partial(call, score=lambda squared_distance, query: -squared_distance / width[query])
+    stop_early(call)
+    stop_early(call, chance=0)  # NaN does not make it another job
+    expected = np.log(np.exp(-((Q[:, None] - K) ** 2).sum(-1) / widths[:, None]).sum(1))
+    np.testing.assert_allclose(cqsa.resume("out.h5")[...], expected, rtol=1e-12, equal_nan=True)
+    assert "NaN" not in describe("out.h5").attributes["formula"]
+
+
+def test_a_window_over_many_sorted_positions_is_stored_in_binary():
+    positions = np.cumsum(np.random.default_rng(1).integers(0, 9, 100_000))
+    values = np.random.default_rng(2).random((len(positions), 1))
+    np.save("values.npy", values)
+    np.save("zeros.npy", 0 * values)
+    position = cqsa.table(positions)
+    mask = cqsa.visible(lambda query, key: abs(position[query] - position[key]) <= 40)
+    stop_early(partial(cqsa.attention, "zeros.npy", "zeros.npy", "values.npy", mask=mask, device="cpu", out="out.npy"))
+    assert os.path.getsize("out.npy.job/job") < 5000
+    expected = values[abs(positions - positions[77_777]) <= 40].mean()
+    assert cqsa.resume("out.npy")[77_777, 0] == pytest.approx(expected, rel=1e-12)
+    assert cqsa.verify("out.npy", rows=8).passed
+
+
+def test_a_job_makes_no_copy_of_a_table():
+    def peak_bytes(keys):
+        width = cqsa.table(np.linspace(1, 2, keys))
+        np.save("long.npy", np.zeros((keys, 2)))
+        call = partial(cqsa.log_sum_exp, Q[:2], "long.npy", memory="2MiB", device="cpu")
+        call = partial(call, score=lambda squared_distance, key: -squared_distance / width[key])
+        peaks = []
+        for options in ({}, {"out": f"{keys}.h5", "options": cqsa.Options(durable=True)}):
+            tracemalloc.start()
+            call(**options)
+            peaks.append(tracemalloc.get_traced_memory()[1])
+            tracemalloc.stop()
+        return peaks
+
+    peak_bytes(KEYS)  # imports and compiles
+    in_memory, durable = peak_bytes(1_000_000)
+    assert durable < in_memory + 4_000_000
+
+
+# ---- records and plans
+
+
+@pytest.mark.parametrize(
+    ("table", "size_bytes"),
+    [
+        (Table([1.0, np.nan, -np.inf, np.inf]), 32),
+        (Table(np.arange(4096)), 0),
+        (Table(np.arange(4097)), 8 * 4097),
+        (PackedTable(np.arange(4096)), 0),
+        (PackedTable(np.arange(5000) % 100), 5000),
+        (PackedTable(-100 * np.arange(5000)), 4 * 5000),
+    ],
+)
+def test_a_table_keeps_its_type_and_its_bytes(table, size_bytes):
+    record = json_record(("table", "key", table))
+    held = {binary.name: binary.read() for binary in tables_in(record)}
+    assert sum(numbers.nbytes for numbers in held.values()) == size_bytes
+    stored = json.loads(json_text(record), parse_constant=pytest.fail)
+    attach_tables(stored, lambda binary: held[binary.name])
+    _, _, restored = from_json(stored, ["key"], [])
+    assert (type(restored), restored.numbers.tobytes()) == (type(table), table.numbers.tobytes())
+
+
+@pytest.mark.parametrize("field", [{"binary": "../job"}, {"dtype": "object"}, {"length": 0}, {"dtype": []}])
+def test_an_invalid_name_of_a_table_is_never_read(field):
+    stored = ["table", "key", {**BinaryTable.of(WIDTHS, "float64"), **field}]
+    attach_tables(stored, pytest.fail)
+    with pytest.raises(ValueError, match="not a formula"):
+        from_json(stored, ["key"], [])
+
+
+def test_a_plan_names_its_tables_and_can_be_drawn():
+    pytest.importorskip("matplotlib")
+    plans = [cqsa.plan(Q, K, K, **keywords(widths)) for widths in (WIDTHS, WIDTHS.copy(), WIDTHS[::-1])]
+    assert plans[0].identity == plans[1].identity != plans[2].identity
+    text = plans[0].to_json()
+    assert len(text) < 20_000
+    assert names_a_table(json.loads(text)["problem"]["mask"])
+    Path("plan.json").write_text(text)
+    assert main(["plot", "plan.json", "-o", "plan.svg"]) == 0
+    assert "not in the plan" in Path("plan.svg").read_text()
