@@ -55,9 +55,9 @@ def test_a_record_that_is_no_good_any_more(begun, what) -> None:
         data = Path(RECORD).read_bytes()
         Path(RECORD).write_bytes({"cut": data[:500], "garbage": b"x" * len(data), "empty": b""}[what])
     elif what == "another format":
-        text = Path(RECORD).read_bytes().split(b"\n")[0].replace(b'"format":5', b'"format":7')
+        text = Path(RECORD).read_bytes().split(b"\n")[0].replace(b'"format":5', b'"format":8')
         Path(RECORD).write_bytes(b"%b\n%08x\n" % (text, zlib.crc32(text)))
-        says = "the record has format 7; this version reads 5"
+        says = "the record has format 8; this version reads 5"
     else:
         rewrite(RECORD, lambda facts: facts.pop("key"))
     refused(says)

@@ -11,10 +11,12 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from support.dask_cluster import local_client
 
 import cqsa_arrays as cqsa
+from cqsa_arrays import distributed
 from cqsa_arrays.cli import main
-from cqsa_arrays.durable.records.call_record import record_path
+from cqsa_arrays.durable.records.call_record import PassesRecord, record_path
 from cqsa_arrays.durable.records.record_file import read_record
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 from cqsa_arrays.scoring.expressions.records import from_json, json_record
@@ -212,6 +214,23 @@ def test_a_call_of_several_passes_resumes_from_its_folder_alone():
         np.testing.assert_allclose(gradient, expected, rtol=1e-9, atol=1e-13)
     assert cqsa.verify("out.h5", rows=4).passed
     assert sorted(os.listdir()) == ["k.npy", "out.h5", "q.npy"]
+
+
+def test_a_call_that_ends_right_after_its_record_has_its_tables(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PassesRecord, "join", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            backward(out="out.h5", options=DURABLE)
+    np.testing.assert_allclose(cqsa.resume("out.h5")[0], backward()[0], rtol=1e-9, atol=1e-13)
+
+
+def test_workers_of_a_cluster_read_the_tables_of_the_job():
+    with local_client(processes=False) as client:
+        out = distributed.attend(client, "q.npy", "k.npy", "k.npy", **keywords(), out="out.h5", memory="16MiB", lanes=2)
+        assert_attention(out[...])
 
 
 @pytest.mark.parametrize("call", [attend, backward])
