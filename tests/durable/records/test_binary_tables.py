@@ -289,10 +289,10 @@ def test_a_window_over_many_sorted_positions_is_stored_in_binary():
 
 def test_a_job_makes_no_copy_of_a_table():
     def peak_bytes(keys):
-        width = cqsa.table(np.linspace(1, 2, keys))
+        residue = cqsa.table(np.arange(keys) % 11)
         np.save("long.npy", np.zeros((keys, 2)))
         call = partial(cqsa.log_sum_exp, Q[:2], "long.npy", memory="2MiB", device="cpu")
-        call = partial(call, score=lambda squared_distance, key: -squared_distance / width[key])
+        call = partial(call, mask=cqsa.visible(lambda query, key: (residue[key] + query) % 3 > 0))
         peaks = []
         for options in ({}, {"out": f"{keys}.h5", "options": cqsa.Options(durable=True)}):
             tracemalloc.start()
@@ -302,8 +302,8 @@ def test_a_job_makes_no_copy_of_a_table():
         return peaks
 
     peak_bytes(KEYS)  # imports and compiles
-    in_memory, durable = peak_bytes(1_000_000)
-    assert durable < in_memory + 4_000_000
+    in_memory, durable = peak_bytes(300_000)
+    assert durable < in_memory + 6 * 300_000
 
 
 # ---- records and plans
