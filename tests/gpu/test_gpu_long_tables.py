@@ -16,9 +16,12 @@ from support.mock_cuda.linking import FUNCTIONS
 import cqsa_arrays as cqsa
 from cqsa_arrays.planner.memory_table import for_devices
 from cqsa_arrays.scoring.expressions.tree import PADDING
+from cqsa_arrays.scoring.scores.score import Distance
 from cqsa_arrays.system.caches import clear_plan_caches
 
 cupy = pytest.importorskip("cupy", reason="CuPy is not installed")
+from cqsa_arrays.kernels.cuda.score_memory import DeviceTables  # noqa: E402 - it imports CuPy
+
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
 needs_mock = pytest.mark.skipif(not mock_cuda.enabled(), reason="needs the mock")
 KEYS = 70_000
@@ -118,6 +121,17 @@ def test_nan_in_a_table_reaches_only_the_pairs_that_the_mask_shows(operation):
     points.of_queries[[3, -1]] = np.nan
     points.of_keys[[0, -20]] = np.nan
     points.assert_close(operation, points.computed(operation, points.tables(), device="cuda"))
+
+
+def test_a_second_stream_waits_for_the_upload_of_the_first():
+    array = cupy.zeros(3)
+    cupy.cuda.Device().synchronize()
+    tables = DeviceTables(Distance(formula=("table", "key", cqsa.table([1, 2, 3]))), array)
+    first = cupy.cuda.Stream(non_blocking=True)
+    with first:
+        tables.on_current_stream()
+    with cupy.cuda.Stream(non_blocking=True):
+        assert tables.on_current_stream().get().tolist() == [[1, 2, 3]]
 
 
 def test_a_short_table_of_differences_beside_a_long_table():

@@ -27,6 +27,7 @@ from test_gpu_durable import StopAt, data, run  # noqa: E402
 
 from cqsa_arrays.engine.cuda.pages import DevicePages  # noqa: E402 - these import CuPy
 from cqsa_arrays.engine.cuda.window_self_test import checked_window_kernel  # noqa: E402
+from cqsa_arrays.kernels.cuda.score_memory import ScoreMemory  # noqa: E402
 
 pytestmark = [pytest.mark.usefixtures("gpu", "no_race"), pytest.mark.mock_ci]
 IMAGE = Grid((9, 15), [(1, 1), (2, 1)], ["clip", "wrap"])
@@ -249,7 +250,8 @@ def one_launch(mask, q, query_start, blocks, **keywords):
     """Return the result of a launch for a few rows of a grid. ``blocks`` are tuples (start, k, v)."""
     _, k, v = blocks[0]
     problem = cqsa.plan(q, k, v, mask=cqsa.grid_window((2, 64), 1), device="cuda", **keywords).problem
-    kernel = checked_window_kernel(problem, WalkedWindow(mask), [cupy.empty((1, 64), "f4")])
+    numbers = ScoreMemory.of(problem.attention.score, [cupy.empty(64, "f4")], slot_count=1)
+    kernel = checked_window_kernel(problem, WalkedWindow(mask), numbers)
     on_gpu = [KeyBlock(start, cupy.asarray(k), cupy.asarray(v)) for start, k, v in blocks]
     out = cupy.empty(v.shape, "f4")
     _copied = kernel.accumulate(

@@ -72,7 +72,7 @@ class Table:
             self.extremes = self._finite_extremes()
         self._buffer[:PADDING] = self.numbers[0]
         self._buffer[-PADDING:] = self.numbers[-1]
-        self._hash = zlib.crc32(self.numbers)
+        self._hash = zlib.crc32(self.numbers.data)
 
     def _finite_extremes(self) -> tuple[float, float]:
         """Return the least and the largest finite number, or zeros if there is none."""
