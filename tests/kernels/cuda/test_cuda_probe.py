@@ -13,9 +13,13 @@ from cqsa_arrays.kernels.cuda.probe import make_probe
 from cqsa_arrays.kernels.cuda.score import hook_of
 from cqsa_arrays.kernels.cuda.variants import variant_for
 from cqsa_arrays.operations.attention.reduction import Statistics
+from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
+from cqsa_arrays.scoring.expressions.tree import tables_of
 from cqsa_arrays.scoring.masking.condition import FIRST_ARRAY, Condition
+from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.scoring.scores.score import DotProduct
 
 BY_KEY = cqsa.table([0.5, -1.0, 2.0])
 SCORES = {
@@ -67,3 +71,16 @@ def test_a_tie_at_the_edge_of_a_formulas_support_is_no_failure():
         variant_for("float32", 24, 24, (8, 0), attention), 24, 24, attention, None, divided=False
     )
     assert expected.mismatch(*on_the_cpu(probe, probe.visible(Range(0, probe.q.shape[2])))) == ""
+
+
+def test_a_probe_has_short_tables_and_the_same_code():
+    numbers = np.ones(70_000)
+    numbers[3] = np.nan
+    tables = cqsa.table(numbers), cqsa.table(np.ones(70_000))
+    formula = "add", ("multiply", "product", ("table", "key", tables[0])), ("table", "query", tables[1])
+    attention = Attention(Full(), DotProduct(1.0, formula=formula))
+    variant = variant_for("float32", 8, 8, (9, 0), attention)
+    probe, expected = make_probe(variant, 8, 8, attention, None, divided=False)
+    assert [len(table) for table in tables_of(probe.attention.score.formula)] == [8192, 8193]
+    assert hook_of(probe.attention, None) == hook_of(attention, None)
+    assert expected.is_conclusive
