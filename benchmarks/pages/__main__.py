@@ -28,6 +28,7 @@ PARTS = {
     "drawn_calls": cpu_tables.drawn_calls,
     "masks_and_scores": cpu_tables.masks_and_scores,
     "skipping_beside_trees": cpu_tables.skipping_beside_trees,
+    "adaptive_kernels": cpu_tables.adaptive_kernels,
     "skipping_beside_all_pairs": cpu_tables.skipping_beside_all_pairs,
     "kernel_matrix": cpu_tables.kernel_matrix,
     "grids": cpu_tables.grids,

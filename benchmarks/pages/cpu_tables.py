@@ -132,6 +132,18 @@ def skipping_beside_trees() -> str:
     return table(BESIDE_OTHERS, rows)
 
 
+def adaptive_kernels() -> str:
+    labels = {
+        "clusters, D = 2, radii of neighbours": "30 clusters in 2-D, each point's distance from its 60th neighbour",
+        "uniform, D = 3, random radii": "Uniform in 3-D, random radii that span a factor of 10",
+    }
+    rows = []
+    for call, label in labels.items():
+        peer = f"{find('adaptive', call=call)['peer']} `KDTree`"
+        rows += compared("adaptive", peer, {call: label})
+    return table(("Points and radii", *BESIDE_OTHERS[1:]), rows)
+
+
 def skipping_beside_all_pairs() -> str:
     uneven = {
         "density of log-normal samples on a grid": "Density of 100,000 log-normal points on a 316 by 316 grid",

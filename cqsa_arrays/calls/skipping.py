@@ -40,6 +40,7 @@ from . import arguments
 from .destinations import gpu_of_results
 from .disk_space import limit_caches
 from .netcdf_caches import fit_netcdf_caches
+from .origins import output_tables
 from .prepare import plan_problem, wait_for_inputs
 from .request import Job, Pass, unfinished_job
 
@@ -220,7 +221,11 @@ def _is_symmetric(checked: Pass) -> bool:
 
 def _disk_bytes(job: Job, first: FirstPass) -> int:
     sizes = {output.name: output.size_bytes for output in job.outputs}
-    return first.disk_bytes(sizes, durable=job.request.options.durable)
+    is_durable = job.request.options.durable
+    size_bytes = first.disk_bytes(sizes, durable=is_durable)
+    if is_durable and isinstance(first, PointPass):  # the copy in which it restores the order has the tables, too
+        size_bytes += sum(table.size_bytes for table in output_tables(job))
+    return size_bytes
 
 
 def _unfinished_record(job: Job) -> JobRecord | None:

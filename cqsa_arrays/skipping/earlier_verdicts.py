@@ -125,6 +125,7 @@ class _StoredCloud:
     """A cloud in stored order whose tokens are all ordinary or special: version 1 had no other kinds."""
 
     weights = None
+    classes = None
 
     def __init__(self, side: Side, head: Head, resources: Resources) -> None:
         self.tokens = side.tokens

@@ -39,7 +39,9 @@ class Floors:
 
     ``layers`` say which keys a row sees; None means all. If the points of the ``keys`` (n, D) are given, they are
     measured one by one. Otherwise the far corners of boxes stand in for them, which leaves 2 to 6 times the pairs.
-    No floor rests on the keys that are ``hidden`` from its row. The tokens have classes if the score has a table of them.
+    No floor rests on the keys that are ``hidden`` from its row.
+
+    The queries and the keys have classes if the score has a table of them.
     """
 
     tree: Tree

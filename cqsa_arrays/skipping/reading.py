@@ -14,7 +14,8 @@ from ..scoring.ranges import Range
 from ..storage import TokenSource
 from ..system.arithmetic import ceil_div
 from ..system.workers import reusable_workers
-from .token_tables import Classes, TokenTables
+from .table_decay import Classes
+from .token_tables import TokenTables
 
 T = TypeVar("T")
 R = TypeVar("R")

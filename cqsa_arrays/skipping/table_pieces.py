@@ -98,10 +98,9 @@ def _steep_pieces(pieces: Pieces, split: _Split) -> np.ndarray:
     """Return the pieces to ``split``: those on both sides of an edge at which a bound that still matters jumps."""
     max_fall = 1 + GENTLE_FALL * split.steps / OCTAVE_STEPS
     jumps = (abs(np.diff(pieces.floors, axis=0)) > max_fall) | (abs(np.diff(pieces.ceilings, axis=0)) > max_fall)
-    peaks = pieces.floors.max(axis=0)
-    matters = (pieces.ceilings > peaks - split.depth) & (pieces.ceilings < np.inf) | (
-        pieces.floors > peaks - split.depth
-    )
+    # A ceiling is infinite where a formula overflows, long after it has fallen.
+    highest = np.where(pieces.ceilings < np.inf, pieces.ceilings, pieces.floors)
+    matters = highest > pieces.floors.max(axis=0) - split.depth
     is_steep_edge = (jumps & matters[:-1]).any(axis=1)
     is_steep = np.append(is_steep_edge, False) | np.append(False, is_steep_edge)
     return np.flatnonzero(is_steep & (np.diff(pieces.edges) == split.steps))[: split.most]

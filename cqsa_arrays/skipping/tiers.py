@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ..scoring.ranges import Range
-from .token_tables import Classes
+from .table_decay import Classes
 
 # The width of a leaf's box, as a share of the mean reach, if a token reaches about a hundred others.
 LEAF_WIDTH = 0.4

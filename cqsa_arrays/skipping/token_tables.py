@@ -19,9 +19,10 @@ from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..system.caches import lazy_attribute
 from .bins import NO_BINS, SAMPLE_ENTRIES, SPECIAL_EDGES, Bins, bins_of
-from .decay import Decay, DistanceRounding
+from .decay import DistanceRounding
 from .errors import NoSkipping
-from .table_pieces import MAX_PIECES, Pieces, pieces_of, steps_of
+from .table_decay import Classes, TableDecay
+from .table_pieces import MAX_PIECES, Pieces, pieces_of
 
 AXES = ("query", "key")
 # The bins of a formula's only table.
@@ -31,25 +32,6 @@ TOKENS_PER_PAIR = 512
 MIN_BINS_OF_TWO, MAX_BINS_OF_TWO = 16, 48
 # Classes are numbered by the distance at which their scores have fallen by this much, which is a usual gap.
 USUAL_GAP = 45
-
-
-class Classes(NamedTuple):
-    """The class ``of_tokens``, as uint8, the ``typical`` class, and the distance that each class ``reaches``.
-
-    The reaches are estimates, for typical tokens on the other side. A token whose reach is infinite is special.
-    """
-
-    of_tokens: np.ndarray
-    typical: int
-    reaches: np.ndarray
-
-    @property
-    def ordinary_count(self) -> int:
-        """The number of classes that are not special."""
-        return int(self.reaches.searchsorted(np.inf))
-
-    def are_special(self, tokens: Range) -> np.ndarray:
-        return self.of_tokens[tokens.slice] >= self.ordinary_count
 
 
 class _Bounds(NamedTuple):
@@ -129,30 +111,7 @@ class TokenTables:
 
     def decay(self, limit: float) -> TableDecay:
         """Return the bounds of typical tokens, whose squared distances are at most ``limit``."""
-        queries, keys = (self._bounds.classes[axis] for axis in AXES)
-        pieces = self._bounds.pieces
-        count = len(pieces.floors)
-        # The steps beyond the last piece get one more, which has no floor.
-        piece_of_step = np.arange(count + 1).repeat(np.diff(pieces.edges[1:], prepend=0, append=pieces.edges[-1] + 1))
-        floors = np.vstack([pieces.floors, np.full_like(pieces.floors[0], -np.inf)])
-
-        count = min(count, int(piece_of_step.take(steps_of(np.array(limit)), mode="clip")) + 1)
-        ceilings = pieces.ceilings[:count].reshape(count, len(queries.reaches), len(keys.reaches)).copy()
-        np.maximum.accumulate(ceilings[::-1], axis=0, out=ceilings[::-1])  # for all farther distances
-        np.maximum.accumulate(ceilings, axis=1, out=ceilings)  # and for all lower classes
-        np.maximum.accumulate(ceilings, axis=2, out=ceilings)
-        return TableDecay(
-            piece_of_step=piece_of_step,
-            floors=floors,
-            running_floors=np.minimum.accumulate(floors),
-            best_floors=floors.max(axis=0),
-            ceilings=ceilings.reshape(count, -1),
-            reaches=np.concatenate([[-1], pieces.starts[1:count], [np.inf]]),
-            highest=float(ceilings[0, : queries.ordinary_count, : keys.ordinary_count].max(initial=-np.inf)),
-            key_classes=len(keys.reaches),
-            queries=queries.typical,
-            keys=keys.typical,
-        )
+        return TableDecay.of(self._bounds.pieces, self._bounds.classes["query"], self._bounds.classes["key"], limit)
 
     @property
     def _bin_count(self) -> int:
@@ -199,74 +158,3 @@ def _as_classes(bins: Bins, pieces: Pieces) -> tuple[Classes, np.ndarray]:
     for some in Range(0, len(bins.of_tokens)).split(SAMPLE_ENTRIES):
         bins.of_tokens[some.slice] = class_of_bin.take(bins.of_tokens[some.slice])
     return Classes(bins.of_tokens, int(class_of_bin[bins.middle]), reaches[order]), order
-
-
-@dataclass(frozen=True)
-class TableDecay(Decay):
-    """Bounds between the classes ``queries`` and ``keys``, which broadcast with the arguments of the methods.
-
-    ``floors``, ``running_floors`` and ``ceilings`` have a row for each piece, and a column for each pair of classes.
-    Entry n of ``reaches`` is the reach if only the first n pieces can attain a score.
-    """
-
-    piece_of_step: np.ndarray
-    floors: np.ndarray
-    running_floors: np.ndarray
-    best_floors: np.ndarray
-    ceilings: np.ndarray
-    reaches: np.ndarray
-    highest: float
-    key_classes: int
-    queries: np.ndarray | int
-    keys: np.ndarray | int
-
-    is_monotonic = False
-
-    def between(self, queries: np.ndarray | None, keys: np.ndarray | None) -> TableDecay:
-        return replace(
-            self, queries=self.queries if queries is None else queries, keys=self.keys if keys is None else keys
-        )
-
-    @lazy_attribute
-    def _pairs(self) -> np.ndarray:
-        return np.multiply(self.queries, self.key_classes, dtype=np.intp) + self.keys
-
-    @property
-    def best_floor(self) -> np.ndarray:
-        return self.best_floors.take(self._pairs)
-
-    @property
-    def ceiling(self) -> float:
-        return self.highest
-
-    def _at(self, bounds: np.ndarray, pieces: np.ndarray) -> np.ndarray:
-        return bounds.take(pieces * bounds.shape[1] + self._pairs)
-
-    def _pieces_of(self, squares: np.ndarray) -> np.ndarray:
-        return self.piece_of_step.take(steps_of(squares), mode="clip")
-
-    def floor_at(self, squares: np.ndarray) -> np.ndarray:
-        return self._at(self.floors, self._pieces_of(squares))
-
-    def floor_within(self, squares: np.ndarray) -> np.ndarray:
-        return self._at(self.running_floors, self._pieces_of(squares))
-
-    def ceiling_from(self, squares: np.ndarray) -> np.ndarray:
-        """Return upper bounds on the scores at these and all larger squared distances, also for lower classes."""
-        return self._at(self.ceilings, np.minimum(self._pieces_of(squares), len(self.ceilings) - 1))
-
-    def is_below(self, squares: np.ndarray, scores: np.ndarray) -> np.ndarray:
-        return self.ceiling_from(squares) < scores
-
-    def merit(self, squares: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
-        ceilings = self.ceiling_from(squares)
-        return ceilings if weights is None else ceilings + weights
-
-    def reach(self, scores: np.ndarray) -> np.ndarray:
-        # Count the pieces that can attain the scores, by bisection. The ceilings fall from piece to piece.
-        pieces = len(self.ceilings)
-        counts = np.zeros(np.broadcast_shapes(np.shape(scores), self._pairs.shape), np.intp)
-        for bit in reversed(range(pieces.bit_length())):
-            tried = np.minimum(counts + (1 << bit), pieces)
-            counts = np.where(self._at(self.ceilings, tried - 1) < scores, counts, tried)
-        return self.reaches.take(counts)
