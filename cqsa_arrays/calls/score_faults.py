@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ..scoring.expressions.formula import SQUARE, evaluate
-from ..scoring.expressions.tree import Node, nodes_of, variables_of
+from ..scoring.expressions.tree import Node, nodes_of, tables_of, variables_of
 
 # Squared distances at which a formula is tried: 0, and then steps of about 7 %.
 _SQUARES = np.append(0.0, np.geomspace(1e-30, 1e30, 2001))
@@ -19,6 +19,7 @@ _ZERO_DISTANCE = (
     " weighting, put a floor under the distance, such as np.maximum(squared_distance, 1e-30), and keep any power"
     " outside the logarithm. If a point must not act on itself, return np.where(squared_distance > 0, score, -np.inf)"
 )
+_NON_FINITE_TABLE = "A table of the score holds NaN or an infinity: replace these entries, or leave out their tokens"
 _OTHER_CAUSE = "Look for an overflow, a division by 0 or the logarithm of 0 in the score"
 _HIDE_PAIRS = "If such pairs must not count, return -np.inf for them: np.where(is_hidden, -np.inf, score)"
 _OR_MASK = ", or hide them with a mask"
@@ -36,6 +37,8 @@ def nan_score_advice(formula: Node, *, takes_mask: bool = True) -> str:
     """
     arguments = [argument for name in ("log", "sqrt") for _, argument in nodes_of(formula, name)]
     remedies = []
+    if not all(table.is_finite for table in tables_of(formula)):
+        remedies.append(_NON_FINITE_TABLE)
     if _may_fail_at_positive_distance(formula) and any(map(_may_be_negative, arguments)):
         remedies.append(_NEGATIVE_ARGUMENT)
     if _may_fail_at_zero(formula):

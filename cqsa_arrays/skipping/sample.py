@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..scoring.expressions.formula import SQUARE, evaluate
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource
@@ -148,16 +149,21 @@ class Sample:
         if not np.isfinite(pairs.squares).any():
             return 0.0
         squares = np.where(np.isfinite(pairs.squares), pairs.squares, np.nan)
-        rounding = DistanceRounding.of(len(self.factors), self.keys.dtype)
         _, head_number = head
-        limit = float(np.nanmax(squares))
-        tables = self.keys.tables
-        decay = decay_of(self.score, head_number, limit, rounding) if tables is None else tables.decay(limit)
-        decay = decay.between(self.queries.classes_at(pairs.queries[:, None]), self.keys.classes_at(pairs.keys))
-        thresholds = np.maximum(decay.floor_at(nearest) - self.gap, -np.finfo(np.float64).max)
-        far_pairs = np.count_nonzero(squares > margin**2 * decay.reach(thresholds))
+        if self.keys.tables is None:
+            rounding = DistanceRounding.of(len(self.factors), self.keys.dtype)
+            decay = decay_of(self.score, head_number, float(np.nanmax(squares)), rounding)
+            is_far = squares > margin**2 * decay.reach(self._thresholds(decay.floor_at(nearest)))
+        else:  # their bounds would take longer than a small call, so the scores stand in for them
+            tokens = {"head": self.score.first_head, "query": pairs.queries[:, None], "key": pairs.keys}
+            floors, _ = evaluate(self.score.node, {SQUARE: nearest, **tokens}, {})
+            scores, _ = evaluate(self.score.node, {SQUARE: squares / margin**2, **tokens}, {})
+            is_far = (scores < self._thresholds(floors)) & (squares >= 0)
         finite_pairs = np.count_nonzero(squares >= 0)  # the others are NaN
-        return far_pairs / finite_pairs
+        return np.count_nonzero(is_far) / finite_pairs
+
+    def _thresholds(self, floors: np.ndarray) -> np.ndarray:
+        return np.maximum(floors - self.gap, -np.finfo(np.float64).max)
 
     def _places(self, head: Head) -> tuple[np.ndarray, np.ndarray]:
         """Return the indices of evenly spread keys, and of half as many queries between them. Padding is left out."""

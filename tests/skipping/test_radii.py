@@ -7,7 +7,7 @@ from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, dense_scores, l
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.condition import intervals_of
-from cqsa_arrays.skipping import first_pass, points
+from cqsa_arrays.skipping import first_pass, points, token_tables
 from cqsa_arrays.skipping.bins import bins_of
 
 SIDES = "query", "key", "both"
@@ -246,3 +246,21 @@ def test_top_k_computes_every_pair_and_says_why(verdicts, caplog):
         _, indices = cqsa.top_k(x, x, 3, score=score)
     np.testing.assert_array_equal(indices, np.argsort(-dense_scores(score, x, x))[:, :3])
     assert "top_k has no bound" in caplog.text
+
+
+@pytest.mark.parametrize(("radius", "skips"), [(0.02, True), (20.0, False)])
+def test_a_sample_decides_without_the_bounds_of_the_tables(monkeypatch, radius, skips):
+    bounded = []
+    pieces_of = token_tables.pieces_of
+    monkeypatch.setattr(token_tables, "pieces_of", lambda *arguments: bounded.append(1) or pieces_of(*arguments))
+    rng = np.random.default_rng(8)
+    x = rng.random((20_000, 2), np.float32)
+    cqsa.log_sum_exp(x, x, score=radius_score(GAUSSIAN, of_keys=radius * rng.uniform(1, 2, len(x))), device="cpu")
+    assert len(bounded) == skips
+
+
+def test_the_warning_about_nan_names_the_table(caplog):
+    x = np.arange(3.0)[:, None]
+    sums = cqsa.log_sum_exp(x, x, score=radius_score(GAUSSIAN, of_queries=[1, np.nan, 1]))
+    assert np.isnan(sums).tolist() == [False, True, False]
+    assert "A table of the score holds NaN" in caplog.text
