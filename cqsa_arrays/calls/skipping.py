@@ -19,7 +19,6 @@ from ..planner import Budget, Plan
 from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Scored
 from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
-from ..scoring.expressions.long_tables import host_bytes
 from ..skipping.decay import DistanceRounding
 from ..skipping.earlier_verdicts import pass_for
 from ..skipping.errors import NoRoomToSkip, NoSkipping
@@ -165,7 +164,7 @@ def _first_pass(checked: Pass) -> FirstPass:
     threads = arguments.max_threads(request.options, checked.gpu)
     room_bytes = _spare_host_bytes(checked, budget)
     if tables is not None:
-        room_bytes -= host_bytes(attention.score.node, dtype) + tables.size_bytes
+        room_bytes -= tables.table_bytes + tables.size_bytes
     on_gpu = bool(checked.gpus)
     is_top_k = relevance.bits is None
     may_sort = not (on_gpu and is_top_k)  # it breaks ties by the caller's indices only on the CPU

@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..scoring.expressions.long_tables import host_bytes
 from ..scoring.ranges import Range
 from ..storage import Layout, TokenSource, describe_argument
 from ..storage.sources.inputs import MASKS, Inputs
@@ -93,7 +92,7 @@ class Sorting:
             bytes_per_key += 1
         bias_and_mask_bytes = bytes_per_key * len(self.queries.heads) * self.keys.tokens
         copy_bytes = sum(copy.size_bytes for copy in self._copies if copy.is_points or not spills)
-        table_bytes = 0 if self.keys.tables is None else host_bytes(self.keys.tables.score.node, self.keys.dtype)
+        table_bytes = 0 if self.keys.tables is None else self.keys.tables.table_bytes
         return self.order_bytes + bias_and_mask_bytes + copy_bytes + table_bytes
 
     def _peak_bytes(self, *, spills: bool) -> int:

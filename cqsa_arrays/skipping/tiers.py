@@ -13,8 +13,8 @@ import numpy as np
 from ..scoring.ranges import Range
 from .table_decay import Classes
 
-# The width of a leaf's box, as a share of the mean reach, if a token reaches about a hundred others.
-LEAF_WIDTH = 0.4
+# The width of a leaf's box, as a share of the mean reach. It is fitted to tokens that reach 30 to 500 others.
+LEAF_WIDTH = 0.8
 # This share of the tokens counts in the mean reach. The widest ones may reach far beyond all points.
 COUNTED_SHARE = 0.999
 # The cost of a tier is estimated for at most this many dimensions. Points that can skip rarely fill more.

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.expressions.enclosure import Enclosure
+from ..scoring.expressions.long_tables import host_bytes
 from ..scoring.expressions.tree import Node, Table, nodes_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
@@ -26,7 +27,7 @@ from .table_pieces import MAX_PIECES, Pieces, pieces_of
 
 AXES = ("query", "key")
 # The bins of a formula's only table.
-MAX_BINS = 64
+MAX_BINS = 48
 # With two tables, each pair of bins needs bounds. There is one pair for this many tokens, within these limits.
 TOKENS_PER_PAIR = 512
 MIN_BINS_OF_TWO, MAX_BINS_OF_TWO = 16, 48
@@ -104,6 +105,11 @@ class TokenTables:
         """A bound on the memory of the classes, in both orders, and of four arrays of bounds."""
         pairs = (self._bin_count + len(SPECIAL_EDGES) // 2) ** len(self.tables)
         return 2 * sum(map(len, self.tables.values())) + 4 * 8 * MAX_PIECES * pairs
+
+    @lazy_attribute
+    def table_bytes(self) -> int:
+        """The memory of the tables themselves, in one order."""
+        return host_bytes(self.score.node, self.rounding.dtype)
 
     def classes(self, axis: str) -> Classes | None:
         """Return the classes of the "query" or "key" ``axis``; None if it has no table."""

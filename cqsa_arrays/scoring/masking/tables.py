@@ -8,7 +8,7 @@ rows of the mask from its ``start`` to that of the next piece; the first piece s
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise, starmap
+from itertools import accumulate, pairwise, starmap
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -397,10 +397,15 @@ def _pieces_within(layers: Sequence[Table], rows: Range) -> tuple[Table, Table]:
     """Return the pieces of all layers that overlap ``rows``, and the row at which each ends within them."""
     if not len(rows):
         return layers[0][:, :0], layers[0][START, :0]
-    places = [np.searchsorted(table[START], (rows.start + 1, rows.stop)) for table in layers]
-    pieces = [table[:, first - 1 : last] for table, (first, last) in zip(layers, places, strict=True)]
-    ends = [np.append(some[START, 1:], rows.stop) for some in pieces]
-    return np.concatenate(pieces, axis=1), np.concatenate(ends)
+    borders = np.array((rows.start + 1, rows.stop))
+    places = [table[START].searchsorted(borders).tolist() for table in layers]
+    parts = [table[:, first - 1 : last] for table, (first, last) in zip(layers, places, strict=True)]
+    pieces = np.concatenate(parts, axis=1)
+    # A piece ends where the next begins, unless it is the last of its layer.
+    ends = np.empty(pieces.shape[1], np.int64)
+    ends[:-1] = pieces[START, 1:]
+    ends[[stop - 1 for stop in accumulate(part.shape[1] for part in parts)]] = rows.stop
+    return pieces, ends
 
 
 def rows_with_keys(pieces: Table, ends: Table, first: int = -MAX_TOKENS) -> tuple[Table, Table]:

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from ....scoring.expressions.formula import PRODUCT
 from ....scoring.expressions.tree import PADDING, Array, Node, of_tokens
 from ....system.caches import plan_cache
@@ -181,6 +183,8 @@ def _emit(
                 value = e.splat(head.astype(e.scalar))
             case (variable,):  # the score is a product, or minus the square of a distance
                 value = score if variable == PRODUCT else e.splat(0) - score
+            case "log", operand if any(step[0] == "table" for step in steps):
+                value = _log_unless_zero(e, values[operand])
             case operation, *operands:
                 value = _operate(e, operation, *(values[operand] for operand in operands))
         values[number] = value
@@ -212,3 +216,14 @@ def _operate(e: Emitter, operation: str, *arguments: Value) -> Value:
     }
     # On 0 and 1, "and" is a product and "or" is a maximum.
     return operations[{"and": "multiply", "or": "maximum"}.get(operation, operation)](*arguments)
+
+
+def _log_unless_zero(e: Emitter, argument: Value) -> Value:
+    """Emit a logarithm that takes no time for a vector of zeros, as beyond the radii of a compact kernel.
+
+    Radii that differ leave many such vectors. With one radius, the mispredicted branches may cost more than they save.
+    """
+    logarithm = e.variable(-np.inf, e.vector)
+    with e.when(e.reduce("or", argument != 0)):
+        logarithm.value = e.log(argument)
+    return logarithm.value
