@@ -88,15 +88,27 @@ def _check_missing(values: Any, result: Table) -> None:
     if result.is_finite or not any(np.isnan(part).any() for part in result.slices()):
         return
     is_nullable = hasattr(getattr(values, "dtype", None), "na_value")  # pandas gives NaN for the nulls of such a column
-    if is_stored(values):  # reading has turned its fill values into NaN
+    if is_stored(values) or _has_fill_value(values):  # reading has turned its fill values into NaN
         sentence = "it contains NaN or fill values"
         remedy = "If the table is meant to hold NaN, read the values first, and pass a NumPy array."
-    elif is_nullable or np.ma.is_masked(as_block(values, "values")):
+    elif is_nullable or _null_count(values) or np.ma.is_masked(as_block(values, "values")):
         sentence = "it has masked entries"
         remedy = "Say what they stand for: np.ma.filled(values, value), or fillna(value) in pandas."
     else:
         return
     raise ArgumentError("values", "missing entries", "a value for each", remedy, sentence=sentence)
+
+
+def _has_fill_value(values: Any) -> bool:
+    """Whether ``values`` are a variable of xarray that declares one."""
+    names = {*getattr(values, "attrs", ()), *getattr(values, "encoding", ())}
+    return bool(names & {"_FillValue", "missing_value"})
+
+
+def _null_count(values: Any) -> int:
+    """Return the nulls of a column of Arrow, which has an attribute, or of Polars, which has a method."""
+    count = getattr(values, "null_count", 0)
+    return int(count() if callable(count) else count)
 
 
 def _check_rounding(given: np.ndarray, rounded: Table) -> None:

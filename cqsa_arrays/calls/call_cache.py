@@ -24,6 +24,7 @@ from ..scoring.expressions.tree import nodes_of
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full, Pieces
+from ..scoring.masking.sorted_keys import has_differences
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
 from ..storage.sources.centred import is_wide_integer
@@ -261,10 +262,10 @@ def release_long_tables(first: Pass, description: CallDescription | None = None)
     if has_long_tables(first.attention.score.formula):
         clear_plan_caches()
     elif isinstance(mask, Condition) and has_long_tables(mask.node):
-        if description is None:
-            clear_plan_caches()
-        else:
+        if description is not None:
             _watch(description)
+        elif not has_differences(mask.node):  # a search for its intervals takes long, and only the latest is kept
+            clear_plan_caches()
 
 
 def _watch(description: CallDescription) -> None:

@@ -16,9 +16,11 @@ _MASK = "To leave them out, hide their keys with a mask"
 _UNEVEN_VALUES = "The gaps in v differ from column to column, so one mask would also hide valid values, or all keys"
 _COLUMNS_AS_HEADS = (
     "Make the columns heads: pass v with the shape (columns, keys, 1), broadcast q and k to (columns, tokens,"
-    " dimensions), and pass a mask of the shape (columns, 1, keys) that is false in the gaps"
+    " dimensions), and pass a mask of the shape (columns, 1, keys) that is false in the gaps. The result then has the"
+    " shape (columns, queries, 1)"
 )
 _COLUMN_BY_COLUMN = "Pass one column of v at a time, and hide its own gaps with a mask"
+_ALSO_KEYS = "Each mask must also hide the keys with gaps in k"
 _NO_KEY = "A query that then sees no key gets 0"
 _NO_VALUES = "All of v is missing, so no mask can help"
 _NO_COMPLETE_KEY = (
@@ -53,10 +55,15 @@ def gap_advice(names: Collection[str], keys: KeyGaps | None, values: KeyGaps | N
     """
     lacks_complete_keys = keys is not None and keys.spread is Spread.ALL_TOKENS
     sentences = []
-    if keys is not None:
-        sentences.append(_NO_COMPLETE_KEY if lacks_complete_keys else _MASK + _mask_shape(keys))
+    has_uneven_values = values is not None and values.spread is Spread.UNEVEN
+    if lacks_complete_keys:
+        sentences.append(_NO_COMPLETE_KEY)
+    elif keys is not None and not has_uneven_values:
+        sentences.append(_MASK + _mask_shape(keys))
     if values is not None:
         sentences += _value_advice(values)
+    if keys is not None and has_uneven_values and not lacks_complete_keys:
+        sentences.append(_ALSO_KEYS)
     if "q" in names and not lacks_complete_keys:  # that advice covers q
         sentences.append(_QUERIES)
     if "bias" in names:

@@ -13,6 +13,7 @@ from ..system.maps import allocate
 
 # The edges of the bins are taken from this many entries.
 SAMPLE_ENTRIES = 1 << 13
+GOLDEN_RATIO = 1.618033988749895
 # Bins are at most this fine: 2**MANTISSA_BITS for each power of 2.
 MANTISSA_BITS = 4
 # One in this many edges is a quantile. Those suit numbers that are no sizes, such as logarithms.
@@ -28,11 +29,6 @@ class Bins(NamedTuple):
     entries: Enclosure
     counts: np.ndarray
 
-    @property
-    def middle(self) -> int:
-        """The bin of the median entry."""
-        return int(self.counts.cumsum().searchsorted(self.counts.sum() / 2))
-
 
 # The only bin of tokens that have no table.
 NO_BINS = Bins(np.zeros(0, np.uint8), Enclosure(np.zeros(1), np.zeros(1), np.zeros(1, bool)), np.ones(1, np.int64))
@@ -44,7 +40,7 @@ def bins_of(numbers: np.ndarray, count: int) -> Bins:
 
     >>> bins = bins_of(np.array([5.0, np.nan, 0.0, 1.0, 1.01, 1.02, 1.03, 1.04]), 16)
     >>> bins.of_tokens.tolist(), bins.entries.high.tolist()
-    ([4, 5, 0, 1, 2, 2, 3, 3], [0.0, 1.0, 1.02, 1.04, 5.0, inf])
+    ([4, 5, 0, 1, 1, 2, 2, 3], [0.0, 1.01, 1.03, 1.04, 5.0, inf])
     """
     edges = _edges(numbers, count)
     of_tokens = allocate(len(numbers), np.uint8)
@@ -70,7 +66,8 @@ def bins_of(numbers: np.ndarray, count: int) -> Bins:
 
 def _edges(numbers: np.ndarray, count: int) -> np.ndarray:
     """Return the ascending numbers at which bins begin. Most bins span one ratio, however few entries they hold."""
-    sample = np.sort(numbers[:: ceil_div(len(numbers), SAMPLE_ENTRIES)])
+    places = np.arange(SAMPLE_ENTRIES) * GOLDEN_RATIO % 1 * len(numbers)  # a stride may miss a periodic pattern
+    sample = np.sort(numbers[places.astype(np.intp)])
     sample = sample[np.isfinite(sample)]
     if not len(sample):
         return np.array(SPECIAL_EDGES)

@@ -71,7 +71,7 @@ class Decay(ABC):
     @property
     @abstractmethod
     def ceiling(self) -> float:
-        """An upper bound on the scores of all ordinary tokens, at any distance."""
+        """An upper bound on the scores of ordinary tokens, and on all floors."""
 
     @abstractmethod
     def floor_at(self, squares: np.ndarray) -> np.ndarray:

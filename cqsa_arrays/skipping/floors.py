@@ -149,7 +149,7 @@ class Floors:
         floors = self.decay_of(rows, classes_at(widest, nodes)).floor_within(squares)
         needed_keys = self.rank if self.hidden is None else self.rank + self.hidden.window.width
         if narrowest is not None and widest is not None and needed_keys > 1:
-            assert needed_keys == 2, "the classes of only two keys are known"
+            assert needed_keys == 2, "only top_k needs more, and it takes no tables"
             other_classes = np.minimum(narrowest.take(nodes), widest.take(nodes))  # an empty node has none
             floors = np.minimum(floors, self.decay_of(rows, other_classes).floor_within(squares))
         # The heaviest key need not be the widest.

@@ -241,8 +241,8 @@ class HeadSearch:
         Seen from afar, all keys of a cluster are nearly equally distant: the box of a leaf cannot tell them apart.
         """
         rows = self._rows_of(leaves)
-        reaches = self._reaches(leaves)[rows]
         lowest_scores = self._lowest_scores(leaves)[rows]
+        reaches = self._reaches(leaves)[rows]  # quicker to test, if the keys have no classes
         points = leaves.points[:, rows]
         is_far_from_box = self._test_of_boxes(leaves)
 

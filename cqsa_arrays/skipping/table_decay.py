@@ -66,14 +66,16 @@ class TableDecay(Decay):
         np.maximum.accumulate(ceilings[::-1], axis=0, out=ceilings[::-1])  # for all farther distances
         np.maximum.accumulate(ceilings, axis=1, out=ceilings)  # and for all lower classes
         np.maximum.accumulate(ceilings, axis=2, out=ceilings)
+        best_floors = floors.max(axis=0)
+        ordinary_ceiling = ceilings[0, : queries.ordinary_count, : keys.ordinary_count].max(initial=-np.inf)
         return cls(
             piece_of_step=piece_of_step,
             floors=floors,
             running_floors=np.minimum.accumulate(floors),
-            best_floors=floors.max(axis=0),
+            best_floors=best_floors,
             ceilings=ceilings.reshape(len(ceilings), -1),
             reaches=np.concatenate([[-1], pieces.starts[1 : len(ceilings)], [np.inf]]),
-            highest=float(ceilings[0, : queries.ordinary_count, : keys.ordinary_count].max(initial=-np.inf)),
+            highest=float(max(ordinary_ceiling, best_floors.max())),  # a floor may rest on a special key
             key_classes=len(keys.reaches),
             queries=queries.typical,
             keys=keys.typical,

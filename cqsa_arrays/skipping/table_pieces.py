@@ -21,8 +21,9 @@ STEP_BITS = 3
 OCTAVE_STEPS = 1 << STEP_BITS
 _SHIFT = np.finfo(np.float64).nmant - STEP_BITS
 _EXPONENT_BIAS = 1023
-# A score that falls by less than this in each octave is like a power of the distance, and leaves nothing to skip.
-GENTLE_FALL = 2.0
+# A bound *bends* at an edge if its jump there differs by more than this from the one before. A power of the distance
+# has equal jumps from the smallest numbers to the largest, and would use up the splits.
+MAX_STRAIGHT_CHANGE = 1.0
 
 
 class _Split(NamedTuple):
@@ -34,8 +35,13 @@ class _Split(NamedTuple):
     most: int
 
 
-_SPLITS = (_Split(16 * OCTAVE_STEPS, 16, 2.0**40, 8), _Split(OCTAVE_STEPS, OCTAVE_STEPS, 2.0**14, 48))
-MAX_PIECES = 2048 * OCTAVE_STEPS // _SPLITS[0].steps + sum(split.most * (split.parts - 1) for split in _SPLITS)
+# First into octaves, as far as any query may lie from its keys. Then into steps, as far as most queries do.
+_SPLITS = (
+    _Split(steps=16 * OCTAVE_STEPS, parts=16, depth=2.0**40, most=8),
+    _Split(steps=OCTAVE_STEPS, parts=OCTAVE_STEPS, depth=2.0**14, most=48),
+)
+_ALL_STEPS = 2 * (_EXPONENT_BIAS + 1) * OCTAVE_STEPS
+MAX_PIECES = _ALL_STEPS // _SPLITS[0].steps + sum(split.most * (split.parts - 1) for split in _SPLITS)
 
 
 class Pieces(NamedTuple):
@@ -95,12 +101,18 @@ def pieces_of(node: Node, variables: dict[str, Enclosure], pairs: int, rounding:
 
 
 def _steep_pieces(pieces: Pieces, split: _Split) -> np.ndarray:
-    """Return the pieces to ``split``: those on both sides of an edge at which a bound that still matters jumps."""
-    max_fall = 1 + GENTLE_FALL * split.steps / OCTAVE_STEPS
-    jumps = (abs(np.diff(pieces.floors, axis=0)) > max_fall) | (abs(np.diff(pieces.ceilings, axis=0)) > max_fall)
+    """Return the pieces to ``split``: those on both sides of an edge at which a bound that still matters bends."""
+    bends = _bends(pieces.floors) | _bends(pieces.ceilings)
     # A ceiling is infinite where a formula overflows, long after it has fallen.
     highest = np.where(pieces.ceilings < np.inf, pieces.ceilings, pieces.floors)
     matters = highest > pieces.floors.max(axis=0) - split.depth
-    is_steep_edge = (jumps & matters[:-1]).any(axis=1)
+    is_steep_edge = (bends & matters[:-1]).any(axis=1)
     is_steep = np.append(is_steep_edge, False) | np.append(False, is_steep_edge)
     return np.flatnonzero(is_steep & (np.diff(pieces.edges) == split.steps))[: split.most]
+
+
+def _bends(bounds: np.ndarray) -> np.ndarray:
+    """Return where ``bounds`` bend, for each edge between two pieces. A jump to or from an infinity is a bend."""
+    jumps = np.diff(bounds, axis=0)
+    changes = np.diff(jumps, axis=0, prepend=0)
+    return np.isinf(jumps) | (np.isfinite(changes) & (abs(changes) > MAX_STRAIGHT_CHANGE))

@@ -29,8 +29,8 @@ AXES = ("query", "key")
 # The bins of a formula's only table.
 MAX_BINS = 48
 # With two tables, each pair of bins needs bounds. There is one pair for this many tokens, within these limits.
-TOKENS_PER_PAIR = 512
-MIN_BINS_OF_TWO, MAX_BINS_OF_TWO = 16, 48
+TOKENS_PER_PAIR = 1024
+MIN_BINS_OF_TWO, MAX_BINS_OF_TWO = 16, 40
 # Classes are numbered by the distance at which their scores have fallen by this much, which is a usual gap.
 USUAL_GAP = 45
 
@@ -47,9 +47,12 @@ def token_tables_of(node: Node) -> dict[str, Table]:
     tables: dict[str, Table] = {}
     for _, index, table in nodes_of(node, "table"):
         if index in AXES and tables.setdefault(index, table) != table:
-            raise NoSkipping(f"a score function with several tables of the {index} has no bound")
+            remedy = "compute them from one table"
+            if index == "key":
+                remedy += ", or pass a term of the key alone as the bias"
+            raise NoSkipping(f"a score function with several tables of the {index} has no bound; {remedy}")
     if _uses_an_index(node):
-        raise NoSkipping("a score function of the query's or the key's index has no bound")
+        raise NoSkipping("a score function of the query's or the key's index has no bound; hide pairs with a mask")
     return tables
 
 
@@ -116,7 +119,7 @@ class TokenTables:
         return self._bounds.classes[axis] if axis in self.tables else None
 
     def decay(self, limit: float) -> TableDecay:
-        """Return the bounds of typical tokens, whose squared distances are at most ``limit``."""
+        """Return the bounds between typical tokens, whose squared distances are at most ``limit``."""
         return TableDecay.of(self._bounds.pieces, self._bounds.classes["query"], self._bounds.classes["key"], limit)
 
     @property
@@ -141,8 +144,13 @@ class TokenTables:
         }
         pieces = pieces_of(self.score.node, variables, pairs.size, self.rounding)
 
-        queries, query_order = _as_classes(of_queries, _of_pairs(pieces, pairs[:, of_keys.middle]))
-        keys, key_order = _as_classes(of_keys, _of_pairs(pieces, pairs[of_queries.middle]))
+        # Each side is judged beside a typical token of the other. Entries such as 0 or NaN are none, however common.
+        peaks = pieces.floors.max(axis=0)
+        falls = np.isfinite(_reaches(pieces, peaks - USUAL_GAP))[pairs]
+        typical_query = _middle(of_queries.counts, falls.any(axis=1))
+        typical_key = _middle(of_keys.counts, falls.any(axis=0))
+        queries, query_order = _as_classes(of_queries, typical_query, _of_pairs(pieces, pairs[:, typical_key]))
+        keys, key_order = _as_classes(of_keys, typical_key, _of_pairs(pieces, pairs[typical_query]))
         return _Bounds({"query": queries, "key": keys}, _of_pairs(pieces, pairs[query_order][:, key_order].ravel()))
 
 
@@ -150,17 +158,29 @@ def _of_pairs(pieces: Pieces, pairs: np.ndarray) -> Pieces:
     return Pieces(pieces.edges, pieces.floors.take(pairs, axis=1), pieces.ceilings.take(pairs, axis=1))
 
 
-def _as_classes(bins: Bins, pieces: Pieces) -> tuple[Classes, np.ndarray]:
-    """Return the classes of ``bins``, which have these bounds, and the bin of each class. The bins are used up."""
-    peaks = pieces.floors.max(axis=0)
-    finite_peaks = np.sort(peaks[np.isfinite(peaks)])
-    threshold = finite_peaks[len(finite_peaks) // 2] - USUAL_GAP if len(finite_peaks) else -np.finfo(np.float64).max
-    # The first piece from the peak on in which the score is low. It may rise again where a formula overflows.
-    is_low = (pieces.ceilings < threshold) & (np.arange(len(pieces.floors))[:, None] >= pieces.floors.argmax(axis=0))
-    reaches = np.where(is_low.any(axis=0), np.sqrt(pieces.starts[is_low.argmax(axis=0)]), np.inf)
+def _middle(counts: np.ndarray, is_counted: np.ndarray) -> int:
+    """Return the bin of the median entry of the counted bins."""
+    totals = (counts * is_counted).cumsum()
+    return int(totals.searchsorted(totals[-1] / 2))
 
+
+def _reaches(pieces: Pieces, thresholds: np.ndarray | float) -> np.ndarray:
+    """Return for each pair of bins the distance at which its score has fallen below its threshold, or else inf."""
+    # Only the first such piece counts, because the score may rise again where the formula overflows.
+    is_past_peak = np.arange(len(pieces.floors))[:, None] >= pieces.floors.argmax(axis=0)
+    is_low = is_past_peak & (pieces.ceilings < thresholds)
+    return np.where(is_low.any(axis=0), np.sqrt(pieces.starts[is_low.argmax(axis=0)]), np.inf)
+
+
+def _as_classes(bins: Bins, typical_bin: int, pieces: Pieces) -> tuple[Classes, np.ndarray]:
+    """Return the classes of ``bins``, which have these bounds, and the bin of each class.
+
+    To save memory, the classes of the tokens overwrite their bins.
+    """
+    peaks = pieces.floors.max(axis=0)
+    reaches = _reaches(pieces, max(peaks[typical_bin] - USUAL_GAP, -np.finfo(np.float64).max))
     order = np.lexsort((peaks, reaches))
     class_of_bin = order.argsort().astype(np.uint8)
     for some in Range(0, len(bins.of_tokens)).split(SAMPLE_ENTRIES):
         bins.of_tokens[some.slice] = class_of_bin.take(bins.of_tokens[some.slice])
-    return Classes(bins.of_tokens, int(class_of_bin[bins.middle]), reaches[order]), order
+    return Classes(bins.of_tokens, int(class_of_bin[typical_bin]), reaches[order]), order

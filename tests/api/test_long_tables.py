@@ -10,6 +10,7 @@ import pytest
 from support.cases.radii import BEHIND, OPERATIONS, Points, score_of
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import masks
 from cqsa_arrays.scoring.expressions.tree import PADDING
 
 KEYS = 70_000
@@ -126,3 +127,16 @@ def test_a_pickle_has_the_numbers_once():
     loaded = pickle.loads(pickled)
     assert (loaded, loaded.units, loaded.is_boolean, loaded.extremes) == (t, ("m",), True, (0, 1))
     assert np.shares_memory(loaded.numbers, loaded.padded("float64"))
+
+
+def test_a_window_over_many_times_is_searched_once_for_a_loop_of_plans(monkeypatch):
+    times = cqsa.table(np.arange(70_000) * 3)
+    mask = cqsa.visible(lambda query, key: abs(times[query] - times[key]) < 10)
+    x = np.zeros((70_000, 1), "float32")
+    cqsa.plan(x, x, x, mask=mask)
+    searches = []
+    resolved = masks.resolved
+    monkeypatch.setattr(masks, "resolved", lambda *a, **options: searches.append(options) or resolved(*a, **options))
+    cqsa.plan(x, x, x, mask=mask)
+    assert searches
+    assert {"with_differences": True} not in searches

@@ -23,6 +23,7 @@ AS_HEADS = (
     "Make the columns heads: pass v with the shape (columns, keys, 1), broadcast q and k to (columns, tokens,"
     " dimensions), and pass a mask of the shape (columns, 1, keys) that is false in the gaps"
 )
+SHAPE = "The result then has the shape (columns, queries, 1)"
 ONE_BY_ONE = "Pass one column of v at a time, and hide its own gaps with a mask"
 QUERIES = "A mask of the keys does not help the queries with gaps: drop them, or replace their gaps with numbers"
 
@@ -115,7 +116,7 @@ def columns_as_heads(values):
 def test_gaps_that_differ_between_columns(gaps, form, caplog):
     values = UNEVEN_GAPS[gaps]
     cqsa.attention(TIMES, TIMES, FORMS[form](values), score=SCORE)
-    assert advice(caplog) == [UNEVEN, AS_HEADS, NO_KEY]
+    assert advice(caplog) == [UNEVEN, AS_HEADS, SHAPE, NO_KEY]
     arguments = columns_as_heads(values)
     arguments["v"] = masked(arguments["v"])
     out = cqsa.attention(**arguments, score=SCORE)
@@ -127,7 +128,7 @@ def test_an_open_variable_of_netcdf(caplog):
     in_file(stations(), -999.0)
     with netCDF4.Dataset("x.nc") as file:
         cqsa.attention(TIMES, TIMES, file["x"], score=SCORE)
-    assert advice(caplog) == [UNEVEN, AS_HEADS, NO_KEY]
+    assert advice(caplog) == [UNEVEN, AS_HEADS, SHAPE, NO_KEY]
 
 
 def test_the_command(caplog, capsys):
@@ -207,7 +208,7 @@ def test_a_gap_in_one_column_of_k_needs_only_a_mask(are_values_too, caplog):
 def test_gaps_in_k_and_other_gaps_in_v(caplog):
     k = with_gaps(TIMES, 7)
     cqsa.attention(TIMES, masked(k), masked(stations()), score=SCORE)
-    assert advice(caplog) == [MASK, UNEVEN, AS_HEADS, NO_KEY]
+    assert advice(caplog) == [UNEVEN, AS_HEADS, SHAPE, NO_KEY, "Each mask must also hide the keys with gaps in k"]
     arguments = columns_as_heads(stations())
     arguments["k"] = np.broadcast_to(k, (3, TOKENS, 1))
     arguments["mask"] &= np.isfinite(k[:, 0])

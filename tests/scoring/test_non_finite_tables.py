@@ -101,6 +101,21 @@ def test_masked_entries_and_fill_values_are_refused(tmp_path):
         cqsa.table([np.nan, -1e30, np.inf])
 
 
+def test_the_fill_values_of_xarray_are_refused(tmp_path):
+    xarray = pytest.importorskip("xarray")
+    radii = xarray.DataArray([1.0, np.nan], name="radii")
+    assert np.isnan(cqsa.table(radii)[1])
+    radii.to_netcdf(tmp_path / "radii.nc", encoding={"radii": {"_FillValue": -9.0}})
+    with xarray.open_dataarray(tmp_path / "radii.nc") as stored, pytest.raises(cqsa.ArgumentError, match="fill values"):
+        cqsa.table(stored)
+
+
+def test_the_nulls_of_arrow_are_refused():
+    pyarrow = pytest.importorskip("pyarrow")
+    with pytest.raises(cqsa.ArgumentError, match="it has masked entries"):
+        cqsa.table(pyarrow.chunked_array([[1.0, None]]))
+
+
 @pytest.mark.parametrize(("other", "is_needed"), [(3.0, False), (2.0**24 + 1, True)])
 def test_only_the_finite_numbers_decide_on_float64(other, is_needed):
     t = cqsa.table([np.nan, np.inf, other, -np.inf])

@@ -264,3 +264,49 @@ def test_the_warning_about_nan_names_the_table(caplog):
     sums = cqsa.log_sum_exp(x, x, score=radius_score(GAUSSIAN, of_queries=[1, np.nan, 1]))
     assert np.isnan(sums).tolist() == [False, True, False]
     assert "A table of the score holds NaN" in caplog.text
+
+
+def test_a_kernel_matrix_keeps_the_terms_beside_a_special_key_with_a_tiny_element(verdicts):
+    x = np.random.default_rng(9).random((2000, 2))
+    is_flat = np.arange(len(x)) < 40
+    flat = cqsa.table(is_flat)
+
+    def score(squared_distance, key):
+        return np.where(flat[key], 60.0, -squared_distance / 1e-4)
+
+    v = np.where(is_flat, np.exp(-60), 1)
+    np.testing.assert_allclose(cqsa.kernel_matrix(x, score=score) @ v, np.exp(dense_scores(score, x, x)) @ v, 1e-12)
+    assert verdicts
+
+
+@pytest.mark.parametrize(
+    "formula",
+    [
+        lambda s, h: 3 * np.log(50 * s / h**2) - 50 * s / h**2,
+        lambda s, h: np.where((s > 0) & (s < h * h), 6 * np.log(h * h / s), -np.inf),
+    ],
+    ids=["shell", "cut power"],
+)
+@pytest.mark.parametrize("side", SIDES)
+def test_a_steep_power_does_not_hide_where_a_kernel_ends(verdicts, formula, side):
+    rng = np.random.default_rng(10)
+    x = rng.random((6000, 2))
+    cqsa.log_sum_exp(x, x, score=score_of(formula, side, *rng.uniform(0.02, 0.04, (2, len(x)))))
+    assert skipped(verdicts, "sorted", share=0.06)
+
+
+@pytest.mark.parametrize("missing", [np.nan, 0])
+def test_the_radii_of_hidden_keys_do_not_matter_however_many_they_are(verdicts, missing):
+    rng = np.random.default_rng(11)
+    q, k = rng.random((2, 6000, 2))
+    of_queries, of_keys = rng.uniform(0.03, 0.06, (2, 6000))
+    valid = rng.random(6000) < 0.4
+    cqsa.log_sum_exp(q, k, score=radius_score(GAUSSIAN, of_queries, np.where(valid, of_keys, missing)), mask=valid)
+    assert skipped(verdicts, "sorted", share=0.06)
+
+
+def test_each_of_two_interleaved_species_gets_narrow_bins():
+    numbers = np.where(np.arange(1 << 16) % 2, np.random.default_rng(12).uniform(1, 8, 1 << 16), 0.1)
+    _, (low, high, _), _ = bins_of(numbers, 48)
+    assert (high < 1.2 * low)[low >= 1].all()
+    assert (low >= 1).sum() > 16

@@ -30,6 +30,7 @@ class DeviceTables:
         self._array = array
         self._is_loaded = is_loaded
         self._copied: cupy.cuda.Event | None = None
+        self._sources: list[np.ndarray] = []  # they must live until their copies are done
         self._ready_streams: set[int] = set()
 
     def on_current_stream(self) -> Any:
@@ -50,6 +51,7 @@ class DeviceTables:
             upload_and_wait(self._score, self._array)
             return
         for target, source in _copies(self._score, self._array):
+            self._sources.append(source)
             recording.upload(target.data.ptr, source)
         self._copied = cupy.cuda.Event(disable_timing=True)
         self._copied.record(stream)

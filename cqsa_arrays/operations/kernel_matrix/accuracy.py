@@ -24,7 +24,7 @@ from ...skipping.verdict import ROUNDING_BITS, WEIGHTS, Relevance
 SMALL_SHARE = 2.0**-16
 # Formulas are bounded up to this squared distance. Far beyond it they may overflow, and then have no bound.
 MAX_SQUARE = 2.0**64
-# So many entries of the diagonal are computed at once.
+# The diagonal is computed in slices of this length.
 DIAGONAL_ENTRIES = 1 << 13
 
 

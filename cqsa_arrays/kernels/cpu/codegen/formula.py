@@ -109,25 +109,28 @@ def formula(
     """
     inputs = _inputs_of(steps)
     emit = partial(_emit, e, steps, parameters, head, query)
-    of_queries = emit([n for n, used in enumerate(inputs) if used <= {_QUERY}], {}, e.splat(0), e.value(0), 0)
+    no_score = e.splat(0)
+    without_keys = [n for n, used in enumerate(inputs) if used <= {_QUERY}]
+    of_queries = emit(without_keys, known={}, score=no_score, key=e.value(0), key_rise=0)
 
     # Steps of a key alone, such as the logarithm of its radius, are computed for a vector of keys at once.
     of_keys = [] if keys is None else [n for n, used in enumerate(inputs) if used == {_KEY}]
     of_pairs = [n for n in range(len(steps)) if n not in of_queries and n not in of_keys]
-    needed = {len(steps) - 1}.union(*(_operands(steps[n]) for n in of_pairs))
+    last = len(steps) - 1
+    needed = {last}.union(*(_operands(steps[n]) for n in of_pairs))
     arrays = {n: e.stack(e.scalar, BLOCK_KEYS + e.lanes) for n in of_keys if n in needed}
     if keys is not None and arrays:
         with e.loop(keys.length, e.lanes) as place:
-            values = emit(of_keys, of_queries, e.splat(0), keys.first + place, 1)
+            values = emit(of_keys, known=of_queries, score=no_score, key=keys.first + place, key_rise=1)
             for number, array in arrays.items():
                 (array + place * e.itemsize).store(values[number])
 
     def evaluate(score: Value, key: Value) -> Value:
         if keys is None:
-            return emit(of_pairs, of_queries, score, key, 1)[len(steps) - 1]
+            return emit(of_pairs, known=of_queries, score=score, key=key, key_rise=1)[last]
         offset = (key - keys.first) * e.itemsize
         of_key = {number: e.splat((array + offset).load(e.scalar)) for number, array in arrays.items()}
-        return emit(of_pairs, of_queries | of_key, score, key, 0)[len(steps) - 1]
+        return emit(of_pairs, known=of_queries | of_key, score=score, key=key, key_rise=0)[last]
 
     return evaluate
 
@@ -156,17 +159,17 @@ def _inputs_of(steps: Steps) -> list[set[str]]:
 
 
 def _emit(
-    e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value, numbers: list[int],
+    e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value, chosen: list[int], *,
     known: dict[int, Value], score: Value, key: Value, key_rise: int,
 ) -> dict[int, Value]:  # fmt: skip
-    """Emit the steps with these ``numbers``, and return their values with the ``known`` ones.
+    """Emit the ``chosen`` steps, and return their values with the ``known`` ones.
 
     Lane i has the query ``query + i`` and the key ``key + i * key_rise``. An index of tokens is
     ``a * query + b * key + c``, with c at ``offset`` in the parameters. For a table, its length and its address follow.
     """
     values = dict(known)
-    for number in numbers:
-        match steps[number]:
+    for index in chosen:
+        match steps[index]:
             case "number", offset:
                 value = e.splat((parameters + offset).load(F64).astype(e.scalar))
             case "tokens", offset, a, b:
@@ -187,7 +190,7 @@ def _emit(
                 value = _log_unless_zero(e, values[operand])
             case operation, *operands:
                 value = _operate(e, operation, *(values[operand] for operand in operands))
-        values[number] = value
+        values[index] = value
     return values
 
 
