@@ -196,15 +196,15 @@ def test_queries_without_coordinates_need_few_keys(verdicts):
     assert skipped(verdicts, "sorted", share=0.1)
 
 
-def test_a_query_without_coordinates_sees_the_keys_whose_entries_give_it_a_score(verdicts):
+def test_a_query_without_coordinates_sees_the_keys_whose_entries_make_it_nan(verdicts):
     q, k = np.random.default_rng(6).random((2, 3000, 2))
     q[7] = np.nan
-    is_flat = cqsa.table(np.arange(3000) >= 2990)
+    is_smooth = cqsa.table(np.arange(3000) >= 2990)
 
     def score(squared_distance, key):
-        return np.where(is_flat[key], 0.0, np.where(squared_distance < 1e-3, 1.0, -np.inf))
+        return np.where(is_smooth[key], -1e5 * squared_distance, np.where(squared_distance < 1e-3, 1.0, -np.inf))
 
-    assert cqsa.log_sum_exp(q, k, score=score)[7] == pytest.approx(np.log(10))
+    assert np.flatnonzero(np.isnan(cqsa.log_sum_exp(q, k, score=score))).tolist() == [7]
     assert skipped(verdicts, "sorted")
 
 

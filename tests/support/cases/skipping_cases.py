@@ -100,6 +100,7 @@ RADIUS_FORMULAS = {
     "guarded": lambda s, h: np.where(s < h * h, -s / (h * h), -np.inf),
     "ring": lambda s, h: -(((np.sqrt(s) - h) * 30 / h) ** 2),
     "pole": lambda s, h: np.where(s > 0, -0.5 * np.log(s) - 60 * np.sqrt(s) / h, -np.inf),
+    "peaked": lambda s, h: -50 * s / h**2 - 30 * np.log(h),
     "offset": lambda s, h: -2e4 * s + 9 * np.log(h),
 }
 
