@@ -15,6 +15,13 @@ import numpy as np
 NAME = r"[0-9a-f]{32}"
 _NAME_DIGITS = 32
 _DTYPES = ("float64", "int8", "int16", "int32")
+# A table of up to this size is text. Releases before 0.11 allowed a score 65,536 numbers, and wrote no array for them.
+MAX_TEXT_BYTES = 512 << 10
+
+
+def is_stored_in_binary(size_bytes: int) -> bool:
+    """Whether a table of this size gets a file or an array of its own, and is a ``BinaryTable`` in JSON."""
+    return size_bytes > MAX_TEXT_BYTES
 
 
 class BinaryTable(dict[str, Any]):

@@ -18,15 +18,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .binary_tables import BinaryTable, members
+from .binary_tables import BinaryTable, is_stored_in_binary, members
 from .caches import lazy_attribute
 
 # The items of a list up to this length may be long themselves. A longer list is encoded in at least this many slices.
 _FEW_ITEMS = 64
 _MAX_SLICE_ITEMS = 1 << 13
 _PACKED_DTYPE = "<i8"
-# A longer stream of a ``Packed`` matrix is not stored as text. Each entry of a batch may have one, so most are text.
-_MAX_TEXT_BYTES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -66,7 +64,7 @@ class Packed:
             parts.append(compressor.compress(differences.data))
         parts.append(compressor.flush())
         stream = b"".join(parts)
-        if len(stream) > _MAX_TEXT_BYTES:
+        if is_stored_in_binary(len(stream)):
             return BinaryTable.of(np.frombuffer(stream, np.int8), "int8")
         return base64.b64encode(stream).decode()
 

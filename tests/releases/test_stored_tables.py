@@ -1,4 +1,4 @@
-"""Jobs and outputs of 0.10.9 hold long tables as text, where today's only name them."""
+"""Jobs and outputs of 0.10.9 list the numbers of tables, which today's hold as Base64 or only name."""
 
 import numpy as np
 import pytest
@@ -11,6 +11,7 @@ from cqsa_arrays.durable.records.call_record import read_passes
 from cqsa_arrays.durable.records.folder import JobFolder
 from cqsa_arrays.durable.records.job_record import JobRecord, read_job_record
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+from cqsa_arrays.system import binary_tables
 
 ARCHIVE = "07c8cddf-tables"
 OTHERS = {"score": {"score": score(WIDTHS[::-1])}, "mask": {"mask": mask(RESIDUES[::-1])}}
@@ -21,6 +22,11 @@ each_job = pytest.mark.parametrize("name", JOBS)
 def _same_instruction_set():
     if this_instruction_set() != "avx2":
         pytest.skip("a repeated call does not move a job to another instruction set")
+
+
+@pytest.fixture(autouse=True, params=[binary_tables.MAX_TEXT_BYTES, 0], ids=["text", "binary"])
+def _max_text_bytes(request, monkeypatch):
+    monkeypatch.setattr(binary_tables, "MAX_TEXT_BYTES", request.param)
 
 
 def inputs():
@@ -66,6 +72,7 @@ def test_the_released_call_continues_its_passes(unpack, name):
 
 def test_a_released_job_gets_files_for_its_tables_when_it_moves(unpack, monkeypatch):
     unpack(ARCHIVE, "score")
+    monkeypatch.setattr(binary_tables, "MAX_TEXT_BYTES", 0)
     monkeypatch.setattr(JobRecord, "uses_device_of", lambda job, plan: job.moves > 0)
     stopped_at(0, lambda: cqsa.resume("out.h5", device="cpu"))
     job = read_job_record(JobFolder("out.h5"))

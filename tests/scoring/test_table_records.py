@@ -29,11 +29,11 @@ def long_mask(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_long_table_is_stored_in_a_quarter_of_its_lists(seed):
+def test_a_long_table_is_stored_in_a_third_of_its_lists(seed):
     mask = long_mask(seed)
-    stored = compact(mask.json_record())
+    stored = json.loads(json_text(mask.json_record()))
     listed = mask.table.tolist()
-    assert stored["table"].size_bytes < len(json.dumps(listed)) / 4
+    assert len(json.dumps(stored)) < len(json.dumps(listed)) / 3
     for table in (stored["table"], text_of(mask.table), listed):
         assert Mask.from_dict(stored | {"table": table}) == mask
 

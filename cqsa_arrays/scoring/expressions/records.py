@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from ...system.binary_tables import BinaryTable
+from ...system.binary_tables import BinaryTable, is_stored_in_binary
 from ...system.json_text import plain
-from .tree import FUNCTIONS, MAX_OPERATIONS, Node, PackedTable, Table
+from .tree import FUNCTIONS, MAX_OPERATIONS, Node, PackedTable, Table, table_from_stored, table_from_text
 
-# The text of a record holds tables of up to this many entries. It only names longer ones.
+# A longer table is not a list in JSON, which would need a Python object for each number.
 MAX_LISTED_ENTRIES = 4096
 
 
@@ -25,7 +25,7 @@ def json_record(node: Any) -> Any:
     """Return ``to_json`` as a record of ``system.json_text``, in which short tables stay arrays."""
     match node:
         case ("table", index, PackedTable() as table):
-            return ["table", json_record(index), _packed_entries(table)]
+            return ["table", json_record(index), _stored_bytes(table)]
         case ("table", index, table):
             return ["table", "difference" if index == table.by_difference else json_record(index), _entries(table)]
         case tuple():
@@ -33,28 +33,28 @@ def json_record(node: Any) -> Any:
     return node.json_record() if hasattr(node, "json_record") else node
 
 
-def _entries(table: Table) -> np.ndarray | BinaryTable:
-    if len(table) <= MAX_LISTED_ENTRIES and np.isfinite(table.numbers).all():  # JSON has no NaN and no infinity
+def _entries(table: Table) -> np.ndarray | str | BinaryTable:
+    if len(table) <= MAX_LISTED_ENTRIES and table.is_finite:  # JSON has no NaN and no infinity
         return table.numbers
-    return BinaryTable.of(table.numbers, "float64")
+    return _stored_bytes(table)
 
 
-def _packed_entries(table: PackedTable) -> str | BinaryTable:
-    if len(table) <= MAX_LISTED_ENTRIES:
-        return table.to_text()
-    return BinaryTable.of(table.numbers, np.dtype(table.stored_dtype).name)
+def _stored_bytes(table: Table) -> str | BinaryTable:
+    dtype = np.dtype(table.stored_dtype)
+    if is_stored_in_binary(len(table) * dtype.itemsize):
+        return BinaryTable.of(table.numbers, dtype.name)
+    return table.to_text()
 
 
 def _read_table(stored: object) -> Table:
-    """Return the table of ``_entries`` or ``_packed_entries``. Releases before 0.11 stored all tables as text."""
+    """Return the table of ``_entries``. Releases before 0.11 stored lists and text of any length."""
     match stored:
         case [_, *_] as numbers if all(type(number) is float for number in numbers):  # a table has at least one
             return Table(numbers)
         case str():
-            return PackedTable.from_text(stored)
+            return table_from_text(stored)
         case BinaryTable():
-            kind = Table if stored.dtype.kind == "f" else PackedTable
-            return kind(stored.read())
+            return table_from_stored(stored.read())
     raise ValueError(f"not a formula: it has the table {str(stored)[:200]}")
 
 

@@ -39,6 +39,7 @@ FUNCTIONS: dict[str, Any] = {function.__name__: function for function in _UFUNCS
 FUNCTIONS |= {"and": np.logical_and, "or": np.logical_or, "not": np.logical_not, "where": np.where}
 # The operations whose value is 0 or 1.
 PREDICATES = ("less", "less_equal", "equal", "and", "or", "not")
+_FLOAT_TYPE = "<f8"
 _PACKED_TYPES = ("<i1", "<i2", "<i4")
 
 
@@ -148,6 +149,16 @@ class Table:
             self._copies.setdefault(form, numbers.astype(dtype))  # another thread may already use its own copy
         return self._copies[form]
 
+    @property
+    def stored_dtype(self) -> str:
+        """The type in which records store the numbers."""
+        return _FLOAT_TYPE
+
+    def to_text(self) -> str:
+        """Return the stored type, and after a space the bytes of the numbers in Base64."""
+        dtype = self.stored_dtype
+        return f"{dtype} {base64.b64encode(np.asarray(self.numbers, dtype).data).decode()}"
+
     @lazy_attribute
     def exceeds_float32(self) -> bool:
         """Whether float32 makes a finite number infinite, or one other than 0 subnormal."""
@@ -171,18 +182,18 @@ class PackedTable(Table):
         largest = max(map(abs, self.extremes))
         return next(name for name in _PACKED_TYPES if largest <= np.iinfo(name).max)
 
-    def to_text(self) -> str:
-        """Return the stored type, and after a space the bytes of the numbers in Base64."""
-        dtype = self.stored_dtype
-        return f"{dtype} {base64.b64encode(self.numbers.astype(dtype).data).decode()}"
 
-    @classmethod
-    def from_text(cls, text: str) -> PackedTable:
-        """Return the table that ``to_text`` described. Raises ValueError."""
-        dtype, _, encoded = text.partition(" ")
-        if dtype not in _PACKED_TYPES or not encoded:
-            raise ValueError(f"not a table: {text[:200]}")
-        return cls(np.frombuffer(base64.b64decode(encoded, validate=True), dtype))
+def table_from_text(text: str) -> Table:
+    """Return the table that ``Table.to_text`` described. Raises ValueError."""
+    dtype, _, encoded = text.partition(" ")
+    if dtype not in (_FLOAT_TYPE, *_PACKED_TYPES) or not encoded:
+        raise ValueError(f"not a table: {text[:200]}")
+    return table_from_stored(np.frombuffer(base64.b64decode(encoded, validate=True), dtype))
+
+
+def table_from_stored(numbers: Array) -> Table:
+    """Return the table whose ``numbers`` have its ``stored_dtype``."""
+    return Table(numbers) if numbers.dtype.kind == "f" else PackedTable(numbers)
 
 
 def is_beyond_float32(numbers: Array) -> Array:

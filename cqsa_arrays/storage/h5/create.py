@@ -53,7 +53,11 @@ def write_structure(
         for name, own in linking.items():
             write_attributes(file[name], own, is_netcdf=is_netcdf)
         if tables:
-            _write_tables(file, tables, len(dimension_ids), is_netcdf)
+            group = _create_group(file, TABLES, is_netcdf)
+            if all(output.dimensions for output in outputs):
+                _write_tables_as_dimensions(group, tables, len(dimension_ids), is_netcdf)
+            else:
+                _write_tables_hidden_from_netcdf(group, tables)
         for name, target in links.items():
             file[name] = file[target]
         dimensions = {variable.name: variable.dimensions for variable in written}
@@ -155,14 +159,30 @@ def _create_dimensions(file: h5py.File, outputs: Sequence[Output], variables: Se
     return {name: number for number, name in enumerate(lengths)}
 
 
-def _write_tables(file: h5py.File, tables: Sequence[BinaryTable], first_dimension: int, is_netcdf: bool) -> None:
-    """Store ``tables`` in a group, where xarray does not take them for results. Each is its own netCDF dimension."""
+def _create_group(file: h5py.File, name: str, is_netcdf: bool) -> h5py.Group:
     properties = h5p.create(h5p.GROUP_CREATE)
     properties.set_obj_track_times(False)
     if is_netcdf:
         properties.set_link_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
         properties.set_attr_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
-    group = h5py.Group(h5g.create(file.id, TABLES.encode(), gcpl=properties))
+    return h5py.Group(h5g.create(file.id, name.encode(), gcpl=properties))
+
+
+def _write_tables_hidden_from_netcdf(group: h5py.Group, tables: Sequence[BinaryTable]) -> None:
+    """Store each number as an array of one element, which is a type that netCDF's library skips.
+
+    That library numbers the dimensions of groups first. If it saw a table, it would rename the unnamed axes of the
+    results from ``phony_dim_0`` to ``phony_dim_1``, and so on.
+    """
+    for table in tables:
+        dataset = group.create_dataset(table.name, table.shape, np.dtype((table.dtype, (1,))), track_times=False)
+        dataset.id.write(h5s.ALL, h5s.ALL, table.read(), dataset.id.get_type())
+
+
+def _write_tables_as_dimensions(
+    group: h5py.Group, tables: Sequence[BinaryTable], first_dimension: int, is_netcdf: bool
+) -> None:
+    """Store each table as the coordinate of its own netCDF dimension."""
     for number, table in enumerate(tables, first_dimension):
         dataset = group.create_dataset(table.name, data=table.read(), track_times=False, track_order=is_netcdf)
         dataset.make_scale(table.name)

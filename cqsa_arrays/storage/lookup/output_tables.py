@@ -47,4 +47,7 @@ def _stored_numbers(path: str, locking: Locking, table: BinaryTable) -> np.ndarr
         dataset = find(file, name, "path")
         if isinstance(dataset, External) or dataset.is_virtual or dataset.external:  # these would open other files
             return None
-        return dataset[...] if (dataset.shape, dataset.dtype) == (table.shape, table.dtype) else None
+        dtypes = table.dtype, np.dtype((table.dtype, (1,)))  # see ``h5.create``
+        if dataset.shape != table.shape or dataset.dtype not in dtypes:
+            return None
+        return dataset[...].reshape(table.shape)

@@ -19,13 +19,12 @@ from cqsa_arrays.cli import main
 from cqsa_arrays.durable.records.call_record import PassesRecord, record_path
 from cqsa_arrays.durable.records.record_file import read_record
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
-from cqsa_arrays.scoring.expressions.records import from_json, json_record
-from cqsa_arrays.scoring.expressions.tree import PackedTable, Table
+from cqsa_arrays.scoring.expressions.records import from_json
 from cqsa_arrays.storage import Layout, Output, OutputFile, describe
 from cqsa_arrays.storage.lookup.output_tables import read_output_table
 from cqsa_arrays.storage.writing.amend import attribute_patch
+from cqsa_arrays.system import binary_tables
 from cqsa_arrays.system.binary_tables import BinaryTable, attach_tables, names_a_table
-from cqsa_arrays.system.json_text import json_text, tables_in
 
 QUERIES = 96
 KEYS = 5000
@@ -40,6 +39,7 @@ DURABLE = cqsa.Options(durable=True, threads=1, chunks=3, checkpoint=0)
 
 @pytest.fixture(autouse=True)
 def _inputs(tmp_path, monkeypatch):
+    monkeypatch.setattr(binary_tables, "MAX_TEXT_BYTES", 32 << 10)  # so that short inputs have long tables
     monkeypatch.chdir(tmp_path)
     np.save("q.npy", Q)
     np.save("k.npy", K)
@@ -154,7 +154,7 @@ def test_other_libraries_read_the_results_and_the_tables():
         netcdf.createVariable("more", "f4", ["added"])[:] = 1
         for file in (netcdf, hdf5, zarr.open_group("out.zarr"), safetensors.load_file("out.safetensors")):
             assert_attention(file["out"][...])
-            np.testing.assert_array_equal(file[name][...], WIDTHS)
+            np.testing.assert_array_equal(file[name][...].ravel(), WIDTHS)
     assert cqsa.verify("out.nc", rows=4).passed
     assert_attention(np.load("out.npy"))
 
@@ -307,27 +307,6 @@ def test_a_job_makes_no_copy_of_a_table():
 
 
 # ---- records and plans
-
-
-@pytest.mark.parametrize(
-    ("table", "size_bytes"),
-    [
-        (Table([1.0, np.nan, -np.inf, np.inf]), 32),
-        (Table(np.arange(4096)), 0),
-        (Table(np.arange(4097)), 8 * 4097),
-        (PackedTable(np.arange(4096)), 0),
-        (PackedTable(np.arange(5000) % 100), 5000),
-        (PackedTable(-100 * np.arange(5000)), 4 * 5000),
-    ],
-)
-def test_a_table_keeps_its_type_and_its_bytes(table, size_bytes):
-    record = json_record(("table", "key", table))
-    held = {binary.name: binary.read() for binary in tables_in(record)}
-    assert sum(numbers.nbytes for numbers in held.values()) == size_bytes
-    stored = json.loads(json_text(record), parse_constant=pytest.fail)
-    attach_tables(stored, lambda binary: held[binary.name])
-    _, _, restored = from_json(stored, ["key"], [])
-    assert (type(restored), restored.numbers.tobytes()) == (type(table), table.numbers.tobytes())
 
 
 @pytest.mark.parametrize("field", [{"binary": "../job"}, {"dtype": "object"}, {"length": 0}, {"dtype": []}])
