@@ -40,10 +40,8 @@ def _entries(table: Table) -> np.ndarray | str | BinaryTable:
 
 
 def _stored_bytes(table: Table) -> str | BinaryTable:
-    dtype = np.dtype(table.stored_dtype)
-    if is_stored_in_binary(len(table) * dtype.itemsize):
-        return BinaryTable.of(table.numbers, dtype.name)
-    return table.to_text()
+    size_bytes = len(table) * np.dtype(table.stored_dtype).itemsize
+    return table.binary if is_stored_in_binary(size_bytes) else table.to_text()
 
 
 def _read_table(stored: object) -> Table:

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from ...system.binary_tables import BinaryTable
 from ...system.caches import lazy_attribute
 from ..meanings import Meaning
 
@@ -29,7 +30,7 @@ FLOAT32_HUGE = float(np.finfo("f4").max)
 _FLOAT32_TINY = float(np.finfo("f4").tiny)
 _SLICE_ENTRIES = 1 << 13
 # The attributes of a table that follow from its numbers. Pickles leave them out.
-_DERIVED = ("_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded")
+_DERIVED = ("_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded", "binary")
 
 _UFUNCS = (
     np.add, np.subtract, np.multiply, np.divide, np.floor_divide, np.remainder, np.minimum, np.maximum, np.less,
@@ -158,6 +159,11 @@ class Table:
         """Return the stored type, and after a space the bytes of the numbers in Base64."""
         dtype = self.stored_dtype
         return f"{dtype} {base64.b64encode(np.asarray(self.numbers, dtype).data).decode()}"
+
+    @lazy_attribute
+    def binary(self) -> BinaryTable:
+        """The table as records name it. It refers to the numbers and not to the table, so it makes no cycle."""
+        return BinaryTable.of(self.numbers, np.dtype(self.stored_dtype).name)
 
     @lazy_attribute
     def exceeds_float32(self) -> bool:
