@@ -31,9 +31,7 @@ _CELLS = 48
 def draw_plan(plan: Mapping[str, Any]) -> Figure:
     """Draw the buffers of a plan, which task computes which pairs, and which keys its queries see."""
     problem = plan["problem"]
-    stored_mask = problem["mask"]
-    # A plan only names the long tables of a condition. Its tasks depend on the intervals alone.
-    mask = Mask.from_dict(stored_mask["intervals"] if names_a_table(stored_mask) else stored_mask)
+    mask = _mask_of_tasks(problem["mask"])
     terms = [MemoryTerm(**term) for term in plan["chosen"]["terms"]]
     host_terms = [MemoryTerm(**term) for term in plan["chosen"].get("host_terms", ())]
     budget = plan["budget"]
@@ -56,6 +54,15 @@ def draw_plan(plan: Mapping[str, Any]) -> Figure:
     for axes in cover_axes, mask_axes:
         _count_tokens(axes)
     return figure
+
+
+def _mask_of_tasks(stored: Mapping[str, Any]) -> Mask:
+    """Return the mask that decides which tasks have pairs, as far as a plan holds it: it only names long tables."""
+    if not names_a_table(stored):
+        return Mask.from_dict(stored)
+    if "intervals" in stored:  # the tasks of a condition depend on these alone
+        return _mask_of_tasks(stored["intervals"])
+    return Full()
 
 
 def _draw_memory(axes: Axes, place: str, terms: Sequence[MemoryTerm], budget_bytes: int | None, color: str) -> None:
