@@ -442,11 +442,26 @@ def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) 
         if not is_same_fact(name, now, before):
             argument = name.removeprefix("distance_")
             expected = f"{_shown(before)}, as in the unfinished job of {out}"
-            sentence = (
-                f"the unfinished job of {out} has another one (this call: {_shown(now)}; the job: {_shown(before)})"
-            )
+            found = _shown(now)
+            difference = f"this call: {found}; the job: {_shown(before)}"
+            if _without_tables(now) == _without_tables(before):
+                found += ", with another table"
+                difference = "a table has other numbers"
+            sentence = f"the unfinished job of {out} has another one ({difference})"
             remedy = Phrase.of("To continue that job, repeat its arguments. ", OR_START_OVER)
-            raise ArgumentError(argument, _shown(now), expected, remedy, sentence=sentence)
+            raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
+
+
+def _without_tables(fact: object) -> object:
+    """Return a fact of a problem without the numbers of the tables in its formulas."""
+    match fact:
+        case ["table", index, _]:
+            return ["table", _without_tables(index)]
+        case list():
+            return [_without_tables(part) for part in fact]
+        case dict():
+            return {name: _without_tables(part) for name, part in fact.items()}
+    return fact
 
 
 def _shown(value: object) -> str:

@@ -57,7 +57,7 @@ def test_a_record_that_is_no_good_any_more(begun, what) -> None:
     elif what == "another format":
         text = Path(RECORD).read_bytes().split(b"\n")[0].replace(b'"format":5', b'"format":8')
         Path(RECORD).write_bytes(b"%b\n%08x\n" % (text, zlib.crc32(text)))
-        says = "the record has format 8; this version reads 5"
+        says = "the record has format 8; this version reads 3 to 7"
     else:
         rewrite(RECORD, lambda facts: facts.pop("key"))
     refused(says)

@@ -94,5 +94,5 @@ def test_a_released_output_serves_as_the_forward_pass(unpack, name):
 def test_another_table_is_refused(unpack, name):
     unpack(ARCHIVE, name)
     for call, out in ((attend, "out.h5"), (backward, "passes.h5")):
-        with pytest.raises(cqsa.ArgumentError, match="has another one"):
+        with pytest.raises(cqsa.ArgumentError, match=r"has another one \(a table has other numbers\)"):
             call(OTHERS[name], out)

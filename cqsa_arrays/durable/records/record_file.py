@@ -98,8 +98,8 @@ def read_record(path: str) -> Fields:
         raise damaged(path, "it is not a record")
     if values.get("format") not in READABLE_FORMATS:
         raise StorageError(
-            f"{path}: the record has format {values.get('format')!r}; this version reads {FORMAT} to {TABLES_FORMAT}."
-            " Resume the job with the version that began it. ", OR_START_OVER,
+            f"{path}: the record has format {values.get('format')!r}; this version reads {min(READABLE_FORMATS)} to"
+            f" {max(READABLE_FORMATS)}. Resume the job with the version that began it. ", OR_START_OVER,
         )  # fmt: skip
     return Fields(values, path)
 
