@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -223,7 +224,7 @@ class StoredCall:
 
     path: str
     reduction: Reduction
-    attention: Attention
+    read_attention: Callable[[], Attention]  # on demand: a copy of the file may have lost its long tables
     inputs: Mapping[str, KnownInput]
     records: Mapping[str, Any]
     device: str  # that computed it (a GPU if it was begun on or moved to one), or "" if the file does not say
@@ -232,6 +233,11 @@ class StoredCall:
     locking: Locking
     is_widened: bool  # the inputs were read as float64, for a result of that dtype
     arrays: StoredArrays = field(default_factory=dict)
+
+    @property
+    def attention(self) -> Attention:
+        """The mask and the score. Raises ArgumentError if their record is invalid, StorageError for a lost table."""
+        return self.read_attention()
 
     @property
     def quirks(self) -> Quirks:
@@ -319,22 +325,15 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
     """Read the record of the output file ``path``. Raises ArgumentError if it has none."""
     require_finished(path)
     attributes = describe(path, locking=locking).attributes
-    try:
+    with _reading_record(path):
         records, facts = read_call(attributes, path, locking)
         inputs = read_inputs(records)
-        attention = Attention.from_dict(facts)
         reduction = Reduction.from_dict(facts)
         needed = {declared.name for declared in reduction.inputs if not declared.made_by}
         # The record must name every input that no earlier pass makes, and beside these only a bias and masks.
         if not needed <= inputs.keys() <= {*needed, *PAIRS}:
             raise ValueError(f"it does not name {', '.join(sorted(needed))}")
-    except (KeyError, ValueError, RecursionError) as error:  # deeply nested JSON
-        expected = "an output of cqsa attend, whose attributes name its inputs"
-        found = f"{path} without a record of its inputs ({error})"
-        detail = "" if isinstance(error, KeyError) else f" ({error})"
-        sentence = f"{path} has no valid record of its inputs{detail}"
-        remedy = Phrase.of("Name the output file of a call. To compare two arrays, use ", Call("compare"), ".")
-        raise ArgumentError("path", found, expected, remedy, sentence=sentence) from error
+    read_attention = cache(partial(_stored_attention, path, facts))
     # The plan only tells how the result was computed: the device, the kernel and the type of the inputs.
     plan = {}
     dtype = SUPPORTED["float64"]
@@ -345,7 +344,26 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
         is_widened = dtype.name == plan["problem"]["result"]["dtype"] == "float64"
     device = str(attributes.get(MOVED_TO, plan.get("device", "")))
     by_numba = NUMBA in str(plan.get("arithmetic", "")).split()
-    return StoredCall(path, reduction, attention, inputs, records, device, by_numba, dtype, locking, is_widened)
+    return StoredCall(path, reduction, read_attention, inputs, records, device, by_numba, dtype, locking, is_widened)
+
+
+def _stored_attention(path: str, facts: Mapping[str, Any]) -> Attention:
+    with _reading_record(path):
+        return Attention.from_dict(facts)
+
+
+@contextmanager
+def _reading_record(path: str) -> Iterator[None]:
+    """Raise ArgumentError if the block finds the record of the output ``path`` invalid."""
+    try:
+        yield
+    except (KeyError, ValueError, RecursionError) as error:  # deeply nested JSON
+        expected = "an output of cqsa attend, whose attributes name its inputs"
+        found = f"{path} without a record of its inputs ({error})"
+        detail = "" if isinstance(error, KeyError) else f" ({error})"
+        sentence = f"{path} has no valid record of its inputs{detail}"
+        remedy = Phrase.of("Name the output file of a call. To compare two arrays, use ", Call("compare"), ".")
+        raise ArgumentError("path", found, expected, remedy, sentence=sentence) from error
 
 
 def opened_inputs(
@@ -354,9 +372,10 @@ def opened_inputs(
     """Find the inputs of the output file ``path`` and check, to that ``depth``, that they are unchanged.
 
     ``named`` says where inputs are that have moved. Raises ArgumentError if the file is not an output, StorageError if
-    the inputs are not found or have changed.
+    the inputs or the tables are not found or have changed.
     """
     call = stored_call(path, locking)
+    call.read_attention()  # fail before the inputs are read
     named = named_inputs(named or {}, call.inputs)
     arrays = {}
     finders: dict[Locking, Finder] = {}  # a finder opens the same parts only once
