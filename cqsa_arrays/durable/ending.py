@@ -15,6 +15,7 @@ from ..storage import PART_SUFFIX, OutputFile, describe
 from ..storage.base.output_names import JOB_SUFFIX, PASSES_SUFFIX
 from ..storage.writing import zarr_output
 from ..storage.writing.partfile import is_taken
+from ..system.binary_tables import NAME as TABLE_NAME
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ..system.platforms import host
@@ -349,7 +350,24 @@ def remove_ended_passes(out: str) -> None:
                 if leftover is not None:
                     remove_job(job, leftover)  # with its states in a scratch directory
         shutil.rmtree(directory, ignore_errors=True)
-    remove_files(folder, re.compile(rf"call\.new-{NAME}"))  # temporary names of the record
+    _remove_unused_tables(out)
+    remove_files(folder, re.compile(rf"(call|table-{TABLE_NAME})\.new-{NAME}"))  # temporary names
+
+
+def _remove_unused_tables(out: str) -> None:
+    """Remove the tables beside the record of a call, unless a call has begun meanwhile.
+
+    Each is moved aside before the check. A call whose record appears after the check writes it again in ``join``.
+    """
+    for path in glob(JobPaths(escape(out + PASSES_SUFFIX)).table("[0-9a-f]" * 32)):
+        aside = f"{path}.new-{secrets.token_hex(4)}"
+        with suppress(FileNotFoundError):  # another process was first
+            host.rename(path, aside)
+            if exists_now(record_path(out)):
+                host.replace(aside, path)
+                sync_directory(out + PASSES_SUFFIX)
+                return
+            host.remove(aside)
 
 
 def jobs_of_calls(out: str) -> dict[str, list[JobFolder]]:

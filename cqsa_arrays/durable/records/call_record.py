@@ -91,15 +91,15 @@ class PassesRecord:
         for _ in range(MAX_RETRIES):
             with suppress(FileNotFoundError):  # another process has removed the empty folder
                 os.makedirs(self.out + PASSES_SUFFIX, host.allowed_bits(self.out), exist_ok=True)
-                if self.has_tables:
+                if self.has_tables:  # first, so that the record can always be resumed
                     self._store_tables(self.request)
                 write_record_once(record_path(self.out), fields_of(self))
                 return
 
     def join(self, request: dict[str, Any]) -> None:
-        """Create the call's directory, and the files of the tables of ``request``, which is that of this process.
+        """Create the call's directory, and restore any lost table from ``request``, which is that of this process.
 
-        This comes after the record, so a directory without a record may be removed, even one that ``begin`` has made.
+        This comes after the record, so a directory without a record may be removed.
         """
         with suppress(FileNotFoundError):  # the call has ended
             with suppress(FileExistsError):
@@ -129,10 +129,8 @@ class PassesRecord:
             raise ArgumentError("out", found, "an unfinished job", "Repeat the call.", sentence=sentence)
 
     def _store_tables(self, request: dict[str, Any]) -> None:
-        with suppress(FileExistsError):
-            os.mkdir(self.directory)
-        store_tables(self.directory, tables_in(request))
-        sync_directory(self.directory)
+        """Store the tables beside the record, where rivals that begin the same call share them."""
+        store_tables(self.out + PASSES_SUFFIX, tables_in(request))
         sync_directory(self.out + PASSES_SUFFIX)
 
     def _write_note(self, name: str, facts: dict[str, Any]) -> None:
@@ -163,7 +161,7 @@ def read_passes(out: str) -> PassesRecord | None:
     package = fields.text("package") if "package" in fields.found else ""
     has_tables = "has_tables" in latest.found and latest.flag("has_tables")
     if has_tables:
-        attach_files([problem, request], directory)
+        attach_files([problem, request], out + PASSES_SUFFIX)
     return PassesRecord(out, key, request, problem, inputs, fields.flag("overwrite"), sizes, package, has_tables)
 
 

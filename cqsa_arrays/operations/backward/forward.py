@@ -123,7 +123,7 @@ def _differs_by_rounding(first: Score, second: Score, arithmetic: str) -> bool:
 
 
 def _with_file(request: Request, path: str, inputs: Inputs, attention: Attention) -> Request:
-    recorded, stored_attention = _recorded_call(path, request)
+    recorded, stored_attention = _recorded_call(path, request, attention)
     inputs = _with_columns_as_recorded(inputs, recorded)
     current = describe_inputs(inputs, path, given={}, full=request.options.check_inputs == "full")
     changed = _changed_inputs(recorded, current)
@@ -182,14 +182,17 @@ def _needed_forward(request: Request) -> _Forward:
     return _Forward(compute_dtype(inputs.q.dtype), Scoring.of(attention, inputs))
 
 
-def _recorded_call(path: str, request: Request) -> tuple[dict[str, KnownInput], Attention]:
-    """Return the inputs and the keywords that a file records. Raises ArgumentError unless attention wrote it."""
+def _recorded_call(path: str, request: Request, attention: Attention) -> tuple[dict[str, KnownInput], Attention]:
+    """Return the inputs and the keywords that a file records. Raises ArgumentError unless attention wrote it.
+
+    If it records ``attention``, its long tables are not read: a copy of the file may have lost them.
+    """
     require_finished(path)
     attributes = describe(path, locking=request.locking).attributes
     try:
-        stored_inputs, stored_attention = read_call(attributes, path, request.locking)
+        stored_inputs, stored_facts = read_call(attributes, path, request.locking)
         records = read_inputs(stored_inputs)
-        stored = Attention.from_dict(stored_attention)
+        stored = Attention.from_dict(stored_facts) if _other_facts(stored_facts, attention) else attention
     except (KeyError, ValueError, RecursionError):
         records = {}
     if not records or "reduction" in attributes:  # only other operations store a reduction
@@ -210,7 +213,10 @@ def _with_columns_as_recorded(inputs: Inputs, records: Mapping[str, KnownInput])
 def _changed_facts(stored: Attention, attention: Attention, inputs: Inputs) -> list[str]:
     if stored.mask != attention.mask and is_other_form(stored.mask, attention.mask, inputs):
         stored = replace(stored, mask=attention.mask)
-    stored_facts = compact(stored.json_record())
+    return _other_facts(compact(stored.json_record()), attention)
+
+
+def _other_facts(stored_facts: Mapping[str, Any], attention: Attention) -> list[str]:
     facts = compact(attention.json_record())
     return [name for name in Attention.facts if stored_facts.get(name) != facts.get(name)]
 

@@ -2,8 +2,11 @@
 
 import json
 import os
+import pickle
 import shutil
 import tracemalloc
+import weakref
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -16,15 +19,18 @@ from support.dask_cluster import local_client
 import cqsa_arrays as cqsa
 from cqsa_arrays import distributed
 from cqsa_arrays.cli import main
-from cqsa_arrays.durable.records.call_record import PassesRecord, record_path
-from cqsa_arrays.durable.records.record_file import read_record
+from cqsa_arrays.durable import ending
+from cqsa_arrays.durable.records import call_record
+from cqsa_arrays.durable.records.call_record import PassesRecord, read_passes, record_path
+from cqsa_arrays.durable.records.record_file import exists_now, read_record
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
-from cqsa_arrays.scoring.expressions.records import from_json
+from cqsa_arrays.scoring.expressions.records import from_json, json_record
 from cqsa_arrays.storage import Layout, Output, OutputFile, describe
 from cqsa_arrays.storage.lookup.output_tables import read_output_table
 from cqsa_arrays.storage.writing.amend import attribute_patch
 from cqsa_arrays.system import binary_tables
 from cqsa_arrays.system.binary_tables import BinaryTable, attach_tables, names_a_table
+from cqsa_arrays.system.json_text import tables_in
 
 QUERIES = 96
 KEYS = 5000
@@ -96,6 +102,14 @@ def damage_widths(path):
     file.write_bytes(content)
 
 
+def remove_tables(out):
+    if out.endswith(".zarr"):
+        shutil.rmtree(f"{out}/cqsa_tables")
+    else:
+        with h5py.File(out, "r+") as file:
+            del file["cqsa_tables"]
+
+
 # ---- outputs
 
 
@@ -122,15 +136,27 @@ def test_a_damaged_table_of_an_output_is_refused(out):
 @pytest.mark.parametrize("out", ["out.h5", "out.zarr"])
 def test_a_missing_table_of_an_output_is_refused(out):
     attend(out)
-    if out == "out.zarr":
-        shutil.rmtree("out.zarr/cqsa_tables")
-    else:
-        with h5py.File(out, "r+") as file:
-            del file["cqsa_tables"]
+    remove_tables(out)
     with pytest.raises(cqsa.StorageError, match="is missing or damaged"):
         cqsa.verify(out)
-    with pytest.raises(cqsa.StorageError, match="is missing or damaged"):
-        backward(forward=out)
+
+
+def test_outputs_are_compared_without_their_tables():
+    for out in ("first.h5", "second.h5"):
+        attend(out)
+    remove_tables("first.h5")
+    assert cqsa.compare("first.h5", "second.h5").passed
+
+    with h5py.File("first.h5", "r+") as file:
+        file["out"][3] += 1
+    for paths in (("first.h5", "second.h5"), ("second.h5", "first.h5")):  # one file's tables serve both
+        checks = cqsa.compare(*paths).checks
+        assert (checks["first.h5"].passed, checks["second.h5"].passed) == (False, True)
+
+    remove_tables("second.h5")
+    report = cqsa.compare("first.h5", "second.h5")
+    assert not report.passed
+    assert "the inputs cannot be checked: first.h5: its array cqsa_tables/" in report.note
 
 
 @pytest.mark.parametrize(("out", "engine"), [("out.nc", "netcdf4"), ("out.nc", "h5netcdf"), ("out.zarr", "zarr")])
@@ -174,10 +200,11 @@ def test_a_flat_file_keeps_many_tables_when_it_gets_an_attribute(out):
 
 def test_an_output_serves_as_the_forward_pass_of_the_same_table_only():
     attend("out.h5")
-    for gradient, expected in zip(backward(forward="out.h5"), backward(), strict=True):
-        np.testing.assert_allclose(gradient, expected, rtol=1e-9, atol=1e-13)
     with pytest.raises(cqsa.ArgumentError, match="another formula"):
         backward(WIDTHS[::-1], forward="out.h5")
+    remove_tables("out.h5")  # their names suffice
+    for gradient, expected in zip(backward(forward="out.h5"), backward(), strict=True):
+        np.testing.assert_allclose(gradient, expected, rtol=1e-9, atol=1e-13)
 
 
 def test_the_free_space_must_hold_the_tables_of_a_job_twice(monkeypatch):
@@ -227,6 +254,69 @@ def test_a_call_that_ends_right_after_its_record_has_its_tables(monkeypatch):
     np.testing.assert_allclose(cqsa.resume("out.h5")[0], backward()[0], rtol=1e-9, atol=1e-13)
 
 
+def test_a_delayed_cleanup_spares_a_call_that_has_begun_since(monkeypatch):
+    """A rival sees the tables of a call but not yet its record, and goes on only when the call has committed work."""
+    call = partial(backward, out="out.h5")
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    def begin_after_the_answer(path):
+        monkeypatch.setattr(ending, "exists_now", exists_now)
+        answer = exists_now(path)
+        with monkeypatch.context() as patch:
+            patch.setattr(PassesRecord, "begin", lambda _: begin(records[0]))
+            patch.setattr("cqsa_arrays.calls.resumable.work.remove_ended_passes", lambda _: None)  # it is past that
+            stop_early(call)
+        return answer
+
+    records = []
+    begin = PassesRecord.begin
+    with monkeypatch.context() as patch:
+        patch.setattr(PassesRecord, "begin", lambda record: records.append(record) or begin(record))
+        patch.setattr(call_record, "write_record_once", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            call(options=DURABLE)
+    monkeypatch.setattr(ending, "exists_now", begin_after_the_answer)
+    ending.remove_ended_passes("out.h5")
+
+    assert cqsa.status("out.h5").share > 0
+    np.testing.assert_allclose(cqsa.resume("out.h5")[0], backward()[0], rtol=1e-9, atol=1e-13)
+
+
+def test_rivals_share_the_tables_of_a_call_and_a_restart_removes_them():
+    def table_files():
+        return sorted(path for path in Path("out.h5.passes").rglob("table-*") if ".job" not in str(path))
+
+    stop_early(partial(backward, out="out.h5"))
+    before = table_files()
+    replace(read_passes("out.h5"), key="0" * 16).begin()
+    assert table_files() == before
+    assert len(before) == 2
+
+    stop_early(lambda options: backward(WIDTHS[::-1], out="out.h5", options=replace(options, restart=True)))
+    after = table_files()
+    assert (len(after), len({*before, *after})) == (2, 3)
+
+
+def test_a_call_names_each_table_once(monkeypatch):
+    lengths = []
+    name_of = binary_tables._name_of
+    monkeypatch.setattr(binary_tables, "_name_of", lambda numbers: lengths.append(len(numbers)) or name_of(numbers))
+    backward(WIDTHS + 1, out="out.h5", options=DURABLE)
+    assert 1 <= len(lengths) <= 2  # a plan cache may have the mask
+
+
+def test_a_named_table_is_freed_at_once_and_pickled_without_its_name():
+    table = cqsa.table(WIDTHS)
+    size_bytes = len(pickle.dumps(table))
+    assert tables_in(json_record(("table", "key", table)))
+    assert len(pickle.dumps(table)) == size_bytes
+    numbers = weakref.ref(table.numbers)
+    del table
+    assert numbers() is None
+
+
 def test_workers_of_a_cluster_read_the_tables_of_the_job():
     with local_client(processes=False) as client:
         out = distributed.attend(client, "q.npy", "k.npy", "k.npy", **keywords(), out="out.h5", memory="16MiB", lanes=2)
@@ -238,7 +328,7 @@ def test_one_other_bit_of_a_table_makes_another_job(call):
     widths = WIDTHS.copy()
     widths[1234] = np.nextafter(widths[1234], 3)
     stop_early(partial(call, out="out.h5"))
-    with pytest.raises(cqsa.ArgumentError, match=r"^formula.*has another one"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^formula.*has another one \(a table has other numbers\)"):
         call(out="out.h5", widths=widths, options=DURABLE)
     call(out="out.h5", options=DURABLE)
     call(out="out.h5", options=DURABLE)  # it finds its result
@@ -247,10 +337,10 @@ def test_one_other_bit_of_a_table_makes_another_job(call):
 
 
 @pytest.mark.parametrize("lose", [os.remove, damage_widths, partial(os.truncate, length=80)])
-@pytest.mark.parametrize(("call", "folder"), [(attend, "out.h5.job"), (backward, "out.h5.passes")])
-def test_a_lost_table_stops_resume_until_the_call_is_repeated(call, folder, lose):
+@pytest.mark.parametrize(("call", "files"), [(attend, "out.h5.job/*/table-*"), (backward, "out.h5.passes/table-*")])
+def test_a_lost_table_stops_resume_until_the_call_is_repeated(call, files, lose):
     stop_early(partial(call, out="out.h5"))
-    [path] = (path for path in Path(folder).glob("*/table-*") if path.read_bytes() == WIDTHS.tobytes())
+    [path] = (path for path in Path().glob(files) if path.read_bytes() == WIDTHS.tobytes())
     lose(path)
     assert 0 < cqsa.status("out.h5").share < 1
     with pytest.raises(cqsa.StorageError, match="table of 5,000 numbers is missing or damaged"):
@@ -324,6 +414,20 @@ def test_a_plan_names_its_tables_and_can_be_drawn():
     text = plans[0].to_json()
     assert len(text) < 20_000
     assert names_a_table(json.loads(text)["problem"]["mask"])
+    Path("plan.json").write_text(text)
+    assert main(["plot", "plan.json", "-o", "plan.svg"]) == 0
+    assert "not in the plan" in Path("plan.svg").read_text()
+
+
+@pytest.mark.parametrize("condition", [None, lambda query, key: (query + key) % 3 > 0])
+def test_the_plan_of_an_output_can_be_drawn_without_the_pieces_of_its_mask(condition):
+    pytest.importorskip("matplotlib")
+    ids = np.sort(np.random.default_rng(0).integers(0, 25_000, 100_000))
+    mask = cqsa.segments(ids) if condition is None else cqsa.segments(ids) & condition
+    x = np.zeros((len(ids), 1), "float32")
+    cqsa.attention(x, x, x, mask=mask, out="out.h5", device="cpu")
+    text = describe("out.h5").attributes["plan"]
+    assert names_a_table(json.loads(text))
     Path("plan.json").write_text(text)
     assert main(["plot", "plan.json", "-o", "plan.svg"]) == 0
     assert "not in the plan" in Path("plan.svg").read_text()
