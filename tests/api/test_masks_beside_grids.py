@@ -298,7 +298,7 @@ def test_a_packed_table_is_read_as_it_was_stored(largest):
     assert from_json(json.loads(json.dumps(to_json(node))), ["key"], []) == node
 
 
-@pytest.mark.parametrize("text", ["", "<i1", "<i1 !", "<i4 AAA=", "<f8 AAAAAAAAAAA=", "<i1 ="])
+@pytest.mark.parametrize("text", ["", "<i1", "<i1 !", "<i4 AAA=", "<f4 AAAAAAAAAAA=", "<i1 ="])
 def test_a_damaged_packed_table_is_refused(text):
     with pytest.raises(ValueError):  # noqa: PT011 - NumPy and base64 word some of the messages
         from_json(["table", "key", text], ["key"], [])
