@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from ...system.binary_tables import BinaryTable
 from ...system.caches import lazy_attribute
 from ..meanings import Meaning
 
@@ -29,7 +30,7 @@ FLOAT32_HUGE = float(np.finfo("f4").max)
 _FLOAT32_TINY = float(np.finfo("f4").tiny)
 _SLICE_ENTRIES = 1 << 13
 # The attributes of a table that follow from its numbers. Pickles leave them out.
-_DERIVED = ("_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded")
+_DERIVED = ("_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded", "binary")
 
 _UFUNCS = (
     np.add, np.subtract, np.multiply, np.divide, np.floor_divide, np.remainder, np.minimum, np.maximum, np.less,
@@ -39,6 +40,7 @@ FUNCTIONS: dict[str, Any] = {function.__name__: function for function in _UFUNCS
 FUNCTIONS |= {"and": np.logical_and, "or": np.logical_or, "not": np.logical_not, "where": np.where}
 # The operations whose value is 0 or 1.
 PREDICATES = ("less", "less_equal", "equal", "and", "or", "not")
+_FLOAT_TYPE = "<f8"
 _PACKED_TYPES = ("<i1", "<i2", "<i4")
 
 
@@ -148,6 +150,21 @@ class Table:
             self._copies.setdefault(form, numbers.astype(dtype))  # another thread may already use its own copy
         return self._copies[form]
 
+    @property
+    def stored_dtype(self) -> str:
+        """The type in which records store the numbers."""
+        return _FLOAT_TYPE
+
+    def to_text(self) -> str:
+        """Return the stored type, and after a space the bytes of the numbers in Base64."""
+        dtype = self.stored_dtype
+        return f"{dtype} {base64.b64encode(np.asarray(self.numbers, dtype).data).decode()}"
+
+    @lazy_attribute
+    def binary(self) -> BinaryTable:
+        """The table as records name it. It refers to the numbers and not to the table, so it makes no cycle."""
+        return BinaryTable.of(self.numbers, np.dtype(self.stored_dtype).name)
+
     @lazy_attribute
     def exceeds_float32(self) -> bool:
         """Whether float32 makes a finite number infinite, or one other than 0 subnormal."""
@@ -171,18 +188,18 @@ class PackedTable(Table):
         largest = max(map(abs, self.extremes))
         return next(name for name in _PACKED_TYPES if largest <= np.iinfo(name).max)
 
-    def to_text(self) -> str:
-        """Return the stored type, and after a space the bytes of the numbers in Base64."""
-        dtype = self.stored_dtype
-        return f"{dtype} {base64.b64encode(self.numbers.astype(dtype).data).decode()}"
 
-    @classmethod
-    def from_text(cls, text: str) -> PackedTable:
-        """Return the table that ``to_text`` described. Raises ValueError."""
-        dtype, _, encoded = text.partition(" ")
-        if dtype not in _PACKED_TYPES or not encoded:
-            raise ValueError(f"not a table: {text[:200]}")
-        return cls(np.frombuffer(base64.b64decode(encoded, validate=True), dtype))
+def table_from_text(text: str) -> Table:
+    """Return the table that ``Table.to_text`` described. Raises ValueError."""
+    dtype, _, encoded = text.partition(" ")
+    if dtype not in (_FLOAT_TYPE, *_PACKED_TYPES) or not encoded:
+        raise ValueError(f"not a table: {text[:200]}")
+    return table_from_stored(np.frombuffer(base64.b64decode(encoded, validate=True), dtype))
+
+
+def table_from_stored(numbers: Array) -> Table:
+    """Return the table whose ``numbers`` have its ``stored_dtype``."""
+    return Table(numbers) if numbers.dtype.kind == "f" else PackedTable(numbers)
 
 
 def is_beyond_float32(numbers: Array) -> Array:
