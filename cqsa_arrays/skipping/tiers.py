@@ -46,7 +46,7 @@ class Tiers:
 
 @np.errstate(all="ignore")
 def _tier_of_each(reaches: np.ndarray, counts: np.ndarray, dim: int) -> np.ndarray:
-    """Return the tier of each of the ascending ``reaches``, which so many tokens have, that leaves the fewest pairs.
+    """Return the tiers that leave the fewest pairs, for ascending ``reaches`` and the ``counts`` of their tokens.
 
     >>> _tier_of_each(np.array([1.0, 1.1, 1.2, 30.0]), np.array([300, 400, 290, 10]), 2).tolist()
     [0, 0, 0, 1]

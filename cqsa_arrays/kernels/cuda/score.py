@@ -149,7 +149,7 @@ class NumberLayout:
         return self.heads * self.of_head + self.factors
 
     def size(self, slots: int) -> int:
-        """Return the elements of so many ``slots`` and of the tables."""
+        """Return the elements of this many ``slots`` and of the tables."""
         return slots * self.slot_size + self.table_entries
 
 
