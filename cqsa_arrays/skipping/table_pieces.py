@@ -1,7 +1,7 @@
 """Bounds on a formula with tables, for each pair of bins and each *piece*: a range of squared distances.
 
-Fine pieces at all distances, as ``decay.py`` has them, would take too long for all pairs of bins. So the pieces begin wide,
-and only those are split in which some score falls.
+Fine pieces at all distances, as ``decay.py`` has them, would take too long for all pairs of bins. So the pieces begin
+wide, and only those are split in which some score falls.
 """
 
 from __future__ import annotations

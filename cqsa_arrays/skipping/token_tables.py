@@ -26,8 +26,9 @@ from .table_decay import Classes, TableDecay
 from .table_pieces import MAX_PIECES, Pieces, pieces_of
 
 AXES = ("query", "key")
-# The bins of a formula's only table.
-MAX_BINS = 48
+# A formula's only table has one bin for this many tokens, within these limits. A class must fit a byte.
+TOKENS_PER_BIN = 4096
+MIN_BINS, MAX_BINS = 48, 192
 # With two tables, each pair of bins needs bounds. There is one pair for this many tokens, within these limits.
 TOKENS_PER_PAIR = 1024
 MIN_BINS_OF_TWO, MAX_BINS_OF_TWO = 16, 40
@@ -124,9 +125,9 @@ class TokenTables:
 
     @property
     def _bin_count(self) -> int:
-        if len(self.tables) == 1:
-            return MAX_BINS
         tokens = sum(map(len, self.tables.values()))
+        if len(self.tables) == 1:
+            return min(max(tokens // TOKENS_PER_BIN, MIN_BINS), MAX_BINS)
         return min(max(math.isqrt(tokens // TOKENS_PER_PAIR), MIN_BINS_OF_TWO), MAX_BINS_OF_TWO)
 
     @lazy_attribute

@@ -213,7 +213,7 @@ def test_a_bin_bounds_its_entries(seed):
     rng = np.random.default_rng(seed)
     numbers = rng.standard_normal(20_000) * 10 ** rng.uniform(-rng.choice([0, 3, 300]), 0, 20_000) + rng.choice([0, 9])
     numbers[rng.integers(20_000, size=9)] = rng.choice([0, np.nan, np.inf, -np.inf, 1e19], 9)
-    count = rng.choice([16, 64])
+    count = rng.choice([16, 48, token_tables.MAX_BINS])
     of_tokens, (low, high, may_be_nan), counts = bins_of(numbers, count)
     assert len(counts) <= count + 5
     np.testing.assert_array_equal(np.bincount(of_tokens), counts)
