@@ -24,7 +24,6 @@ from ..scoring.expressions.tree import nodes_of
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full, Pieces
-from ..scoring.masking.sorted_keys import has_differences
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
 from ..storage.sources.centred import is_wide_integer
@@ -247,7 +246,7 @@ def remember(
     cached = _CachedCall(call, inputs, needs_float64, first.attention)
     _store(description, description.step, cached, description.identified)
     if _table_bytes(first) > MAX_SHARED_TABLE_BYTES:
-        _watch(description)
+        _watch(description.identified)
     loop = _loop_of(description, passes, cached)
     if loop is not None:
         _store(description, _LOOP, loop, ())
@@ -256,21 +255,18 @@ def remember(
 def release_long_tables(first: Pass, description: CallDescription | None = None) -> None:
     """Call this when a call ends, so that the caches of plans do not keep its long tables alive.
 
-    A mask that the ``description`` identifies may serve further calls, so its plans stay until it ends.
+    A mask may serve further calls, so its plans stay until it ends. A ``description`` knows the caller's own mask.
     """
     mask = first.request.mask  # as it was given: intervals may have replaced its tables since
     if has_long_tables(first.attention.score.formula):
         clear_plan_caches()
     elif isinstance(mask, Condition) and has_long_tables(mask.node):
-        if description is not None:
-            _watch(description)
-        elif not has_differences(mask.node):  # a search for its intervals takes long, and only the latest is kept
-            clear_plan_caches()
+        _watch([mask] if description is None else description.identified)
 
 
-def _watch(description: CallDescription) -> None:
+def _watch(masks_and_biases: Sequence[object]) -> None:
     """Clear the caches of plans when the mask or the bias of a call ends."""
-    for held in description.identified:
+    for held in masks_and_biases:
         if id(held) not in _WATCHED_IDS:
             _WATCHED_IDS.add(id(held))
             weakref.finalize(held, _release_tables, id(held))
