@@ -75,7 +75,10 @@ def test_many_launches_share_one_upload(operation, keys):
     points = Points.drawn(300, keys, "float32")
     points.of_keys[-9] = np.inf
     tables = points.tables()
+    for table in tables:  # a later copy might get the address of another source that has been freed
+        table.padded("float32")
     memory = least_bytes(points, operation)
+    points.computed(operation, tables, memory=memory, device="cuda")  # the self-tests, which may read a short table
     with counted_traffic() as traffic:
         results = points.computed(operation, tables, memory=memory, device="cuda")
     points.assert_close(operation, results)
