@@ -70,10 +70,8 @@ def table(values: Any) -> Table:
     if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
         raise ArgumentError("values", f"an array of shape {numbers.shape}", "a vector of numbers", remedy)
+    _check_range(numbers)
     result = Table(numbers)
-    if max(map(abs, result.extremes)) > _LARGEST:
-        worst = max(result.extremes, key=abs)
-        raise ArgumentError("values", worst, f"numbers from -{_LARGEST:g} to {_LARGEST:g}")
     result.units = tuple(map(str, describe_argument(values, "values").units))
     if type(values) is not np.ndarray:
         _check_missing(values, result)
@@ -81,6 +79,14 @@ def table(values: Any) -> Table:
         result.axes = kept_axes(values, "values")
     _check_rounding(given, result)
     return result
+
+
+def _check_range(numbers: np.ndarray) -> None:
+    """Raise ArgumentError if a finite number is too large. In a table, a long double might become infinite."""
+    is_finite = np.isfinite(numbers)
+    for extreme in (numbers.min(where=is_finite, initial=0), numbers.max(where=is_finite, initial=0)):
+        if abs(np.longdouble(extreme)) > _LARGEST:
+            raise ArgumentError("values", extreme, f"numbers from -{_LARGEST:g} to {_LARGEST:g}")
 
 
 def _check_missing(values: Any, result: Table) -> None:

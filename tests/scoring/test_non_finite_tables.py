@@ -101,6 +101,13 @@ def test_masked_entries_and_fill_values_are_refused(tmp_path):
         cqsa.table([np.nan, -1e30, np.inf])
 
 
+@pytest.mark.parametrize("dtype", [np.float32, np.float64, np.longdouble])
+@pytest.mark.parametrize("sign", [1, -1])
+def test_the_largest_finite_number_is_not_taken_for_infinite(dtype, sign):
+    with pytest.raises(cqsa.ArgumentError, match=r"e\+\d+.*; expected numbers from"):
+        cqsa.table(np.array([1, sign * np.finfo(dtype).max, np.inf], dtype))
+
+
 def test_the_fill_values_of_xarray_are_refused(tmp_path):
     xarray = pytest.importorskip("xarray")
     radii = xarray.DataArray([1.0, np.nan], name="radii")
