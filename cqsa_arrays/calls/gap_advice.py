@@ -31,7 +31,7 @@ _QUERIES = "A mask of the keys does not help the queries with gaps: drop them, o
 _BIAS = "Replace the gaps in the bias with -inf to hide their pairs, or with 0 to keep them"
 
 
-class Spread(Enum):
+class GapPattern(Enum):
     """How the gaps of an input lie in its tokens."""
 
     SOME_TOKENS = auto()  # a mask of the keys removes the gaps, and leaves all that can be used
@@ -42,7 +42,7 @@ class Spread(Enum):
 class KeyGaps(NamedTuple):
     """The gaps of k or v, which has this many ``entries`` in its batch, and this many ``heads``."""
 
-    spread: Spread
+    pattern: GapPattern
     entries: int
     heads: int
     is_patches: bool
@@ -53,9 +53,9 @@ def gap_advice(names: Collection[str], keys: KeyGaps | None, values: KeyGaps | N
 
     ``keys`` and ``values`` describe the gaps of k and v. Each is None if it has none, and ``values`` also if v is k.
     """
-    lacks_complete_keys = keys is not None and keys.spread is Spread.ALL_TOKENS
+    lacks_complete_keys = keys is not None and keys.pattern is GapPattern.ALL_TOKENS
     sentences = []
-    has_uneven_values = values is not None and values.spread is Spread.UNEVEN
+    has_uneven_values = values is not None and values.pattern is GapPattern.UNEVEN
     if lacks_complete_keys:
         sentences.append(_NO_COMPLETE_KEY)
     elif keys is not None and not has_uneven_values:
@@ -75,9 +75,9 @@ def gap_advice(names: Collection[str], keys: KeyGaps | None, values: KeyGaps | N
 
 
 def _value_advice(values: KeyGaps) -> list[str]:
-    if values.spread is Spread.ALL_TOKENS:
+    if values.pattern is GapPattern.ALL_TOKENS:
         return [_NO_VALUES]
-    if values.spread is Spread.SOME_TOKENS:
+    if values.pattern is GapPattern.SOME_TOKENS:
         return [_MASK + _mask_shape(values), _NO_KEY]
     if values.entries == values.heads == 1 and not values.is_patches:
         return [_UNEVEN_VALUES, _COLUMNS_AS_HEADS, _NO_KEY]

@@ -35,7 +35,7 @@ from ..storage.sources.inputs import MASKS
 from ..storage.sources.stored_array import JOINED
 from ..system.errors import CqsaError
 from .arguments import max_threads
-from .gap_advice import FILL_ADVICE, REPLACE_ADVICE, KeyGaps, Spread, gap_advice
+from .gap_advice import FILL_ADVICE, REPLACE_ADVICE, GapPattern, KeyGaps, gap_advice
 from .grids import has_same_cells
 from .options import Options
 from .request import Pass
@@ -168,36 +168,36 @@ def _advice(inputs: Sequence[FilledInput]) -> str:
     keys = None
     values = None
     if "k" in by_name:
-        keys = _key_gaps(by_name["k"], _spread_in_keys)
+        keys = _key_gaps(by_name["k"], _pattern_in_keys)
     if "v" in by_name and "k" not in by_name["v"].names:
-        values = _key_gaps(by_name["v"], _spread_in_values)
+        values = _key_gaps(by_name["v"], _pattern_in_values)
     return gap_advice(by_name, keys, values)
 
 
-def _key_gaps(filled: FilledInput, find_spread: Callable[[TokenSource], Spread]) -> KeyGaps:
+def _key_gaps(filled: FilledInput, find_pattern: Callable[[TokenSource], GapPattern]) -> KeyGaps:
     with closing(filled.array.matched(filled.layout).tokens()) as source:
         source.use_scratch(filled.scratch)
         entries, heads, _, _ = source.shape
-        return KeyGaps(find_spread(source), entries, heads, filled.array.is_patches)
+        return KeyGaps(find_pattern(source), entries, heads, filled.array.is_patches)
 
 
-def _spread_in_keys(source: TokenSource) -> Spread:
+def _pattern_in_keys(source: TokenSource) -> GapPattern:
     """Read k up to its first complete token. A key with any gap has no score."""
     for is_missing in _nan_flags(source):
         if not is_missing.any(axis=-1).all():
-            return Spread.SOME_TOKENS
-    return Spread.ALL_TOKENS
+            return GapPattern.SOME_TOKENS
+    return GapPattern.ALL_TOKENS
 
 
-def _spread_in_values(source: TokenSource) -> Spread:
+def _pattern_in_values(source: TokenSource) -> GapPattern:
     """Read v up to its first token that has both gaps and values."""
-    spread = Spread.ALL_TOKENS
+    pattern = GapPattern.ALL_TOKENS
     for is_missing in _nan_flags(source):
         if (is_missing != is_missing[..., :1]).any():
-            return Spread.UNEVEN
+            return GapPattern.UNEVEN
         if not is_missing.all():
-            spread = Spread.SOME_TOKENS
-    return spread
+            pattern = GapPattern.SOME_TOKENS
+    return pattern
 
 
 def _nan_flags(source: TokenSource) -> Iterator[np.ndarray]:
