@@ -44,6 +44,16 @@ def test_a_score_within_the_limit_of_earlier_releases_adds_no_name(keys, names):
     assert cqsa.verify("out.h5", rows=2).passed
 
 
+def test_a_copy_that_is_made_array_by_array_verifies():
+    attend(LONGEST_TEXT + 1, "out.h5")
+    with h5py.File("out.h5") as original, h5py.File("copy.h5", "w") as copy:
+        copy.attrs.update(original.attrs)
+        [table] = original["cqsa_tables"].values()
+        for dataset in (original["out"], original["lse"], table):
+            copy.create_dataset(dataset.name, data=dataset[()], compression="gzip").attrs.update(dataset.attrs)
+    assert cqsa.verify("copy.h5", rows=2).passed
+
+
 @pytest.mark.parametrize("kind", ["scattered ids", "runs", "sorted positions"])
 def test_a_mask_of_a_usual_size_adds_no_name(kind):
     rng = np.random.default_rng(0)

@@ -47,7 +47,9 @@ def _stored_numbers(path: str, locking: Locking, table: BinaryTable) -> np.ndarr
         dataset = find(file, name, "path")
         if isinstance(dataset, External) or dataset.is_virtual or dataset.external:  # these would open other files
             return None
-        dtypes = table.dtype, np.dtype((table.dtype, (1,)))  # see ``h5.create``
-        if dataset.shape != table.shape or dataset.dtype not in dtypes:
+        # ``h5.create`` may store each number as an array of one element. A copy through NumPy makes that an axis.
+        if dataset.dtype.base != table.dtype or dataset.shape is None:
+            return None
+        if dataset.shape + dataset.dtype.shape not in (table.shape, (*table.shape, 1)):
             return None
         return dataset[...].reshape(table.shape)
