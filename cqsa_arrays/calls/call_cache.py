@@ -20,7 +20,7 @@ from ..planner.reduction import Reduction
 from ..planner.whole_plan import HasWholeKernel
 from ..scoring.attention import Attention
 from ..scoring.expressions.long_tables import has_long_tables
-from ..scoring.expressions.tree import nodes_of
+from ..scoring.expressions.tree import nodes_of, tables_of
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
 from ..scoring.masking.intervals import Full, Pieces
@@ -252,21 +252,22 @@ def remember(
         _store(description, _LOOP, loop, ())
 
 
-def release_long_tables(first: Pass, description: CallDescription | None = None) -> None:
+def release_long_tables(first: Pass) -> None:
     """Call this when a call ends, so that the caches of plans do not keep its long tables alive.
 
-    A mask may serve further calls, so its plans stay until it ends. A ``description`` knows the caller's own mask.
+    The tables of a mask may serve further calls, also in other masks. So its plans stay until one of these ends.
     """
-    mask = first.request.mask  # as it was given: intervals may have replaced its tables since
-    if has_long_tables(first.attention.score.formula):
+    mask = first.request.mask  # as it was given: the plans have only aliases of its tables, or intervals in their place
+    has_long_record = first.request.resumes and _table_bytes(first) > MAX_SHARED_TABLE_BYTES
+    if has_long_record or has_long_tables(first.attention.score.formula):
         clear_plan_caches()
     elif isinstance(mask, Condition) and has_long_tables(mask.node):
-        _watch([mask] if description is None else description.identified)
+        _watch(tables_of(mask.node))
 
 
-def _watch(masks_and_biases: Sequence[object]) -> None:
-    """Clear the caches of plans when the mask or the bias of a call ends."""
-    for held in masks_and_biases:
+def _watch(callers_objects: Sequence[object]) -> None:
+    """Clear the caches of plans when a mask, a bias or a table of a call ends."""
+    for held in callers_objects:
         if id(held) not in _WATCHED_IDS:
             _WATCHED_IDS.add(id(held))
             weakref.finalize(held, _release_tables, id(held))

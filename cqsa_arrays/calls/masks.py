@@ -110,7 +110,7 @@ def resolve_mask(
     check_sizes(mask, inputs)
     if isinstance(mask, Condition):
         resolve = resolved_beside_grid if for_diagonals else resolved
-        mask = resolve(mask.with_arrays(mask.arrays.index), inputs.lengths)
+        mask = resolve(mask.with_arrays(mask.arrays.index).with_aliases(), inputs.lengths)
     if causal and isinstance(mask, HeadMasks):
         return mask.with_causal
     if causal:

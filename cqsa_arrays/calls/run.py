@@ -84,7 +84,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         request = detached(request, description)
     with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
         passes = check_call(request, opened)
-        ending.callback(release_long_tables, passes[0], description)
+        ending.callback(release_long_tables, passes[0])
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
 

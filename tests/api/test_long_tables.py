@@ -129,14 +129,20 @@ def test_a_pickle_has_the_numbers_once():
     assert np.shares_memory(loaded.numbers, loaded.padded("float64"))
 
 
-def test_a_window_over_many_times_is_searched_once_for_a_loop_of_plans(monkeypatch):
+@pytest.mark.parametrize("form", ["kept", "joined anew", "function"])
+def test_a_window_over_many_times_is_searched_once_for_a_loop_of_plans(form, monkeypatch):
     times = cqsa.table(np.arange(70_000) * 3)
-    mask = cqsa.visible(lambda query, key: abs(times[query] - times[key]) < 10)
+
+    def is_near(query, key):
+        return abs(times[query] - times[key]) < 10
+
+    near = cqsa.visible(is_near)
+    mask = {"kept": lambda: near, "joined anew": lambda: near & cqsa.causal(), "function": lambda: is_near}[form]
     x = np.zeros((70_000, 1), "float32")
-    cqsa.plan(x, x, x, mask=mask)
+    cqsa.plan(x, x, x, mask=mask())
     searches = []
     resolved = masks.resolved
     monkeypatch.setattr(masks, "resolved", lambda *a, **options: searches.append(options) or resolved(*a, **options))
-    cqsa.plan(x, x, x, mask=mask)
+    cqsa.plan(x, x, x, mask=mask())
     assert searches
     assert {"with_differences": True} not in searches

@@ -30,7 +30,9 @@ FLOAT32_HUGE = float(np.finfo("f4").max)
 _FLOAT32_TINY = float(np.finfo("f4").tiny)
 _SLICE_ENTRIES = 1 << 13
 # The attributes of a table that follow from its numbers. Pickles leave them out.
-_DERIVED = ("_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded", "binary")
+_DERIVED = (
+    "_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded", "binary", "alias",
+)  # fmt: skip
 
 _UFUNCS = (
     np.add, np.subtract, np.multiply, np.divide, np.floor_divide, np.remainder, np.minimum, np.maximum, np.less,
@@ -159,6 +161,13 @@ class Table:
         """Return the stored type, and after a space the bytes of the numbers in Base64."""
         dtype = self.stored_dtype
         return f"{dtype} {base64.b64encode(np.asarray(self.numbers, dtype).data).decode()}"
+
+    @lazy_attribute
+    def alias(self) -> Table:
+        """An equal table on the same memory. A cache can hold it, and the caller's table can still end."""
+        alias = object.__new__(type(self))
+        vars(alias).update(vars(self))
+        return alias
 
     @lazy_attribute
     def binary(self) -> BinaryTable:

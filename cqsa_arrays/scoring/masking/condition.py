@@ -142,7 +142,14 @@ class Condition(Mask):
     def with_arrays(self, change: Callable[[GivenArray], Any]) -> Condition:
         """Return the mask with ``change(array)`` in the place of each given array."""
         changed = {array: change(array) for array in self.arrays if isinstance(array, GivenArray)}
-        mask = replace(self, node=substituted(self.node, changed))
+        return self._with_leaves(changed)
+
+    def with_aliases(self) -> Condition:
+        """Return an equal mask for the caches of plans, which does not keep the caller's tables from ending."""
+        return self._with_leaves({table: table.alias for table in expression.tables_of(self.node)})
+
+    def _with_leaves(self, leaves: Mapping[Any, Any]) -> Condition:
+        mask = replace(self, node=substituted(self.node, leaves))
         if "_causal_offsets" in vars(self):
             vars(mask)["_causal_offsets"] = vars(self)["_causal_offsets"]
         return mask

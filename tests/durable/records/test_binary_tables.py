@@ -1,5 +1,6 @@
 """Jobs and outputs only name a long table in their JSON, and hold its numbers as bytes."""
 
+import gc
 import json
 import os
 import pickle
@@ -25,11 +26,13 @@ from cqsa_arrays.durable.records.call_record import PassesRecord, read_passes, r
 from cqsa_arrays.durable.records.record_file import exists_now, read_record
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 from cqsa_arrays.scoring.expressions.records import from_json, json_record
+from cqsa_arrays.scoring.expressions.tree import Table
 from cqsa_arrays.storage import Layout, Output, OutputFile, describe
 from cqsa_arrays.storage.lookup.output_tables import read_output_table
 from cqsa_arrays.storage.writing.amend import attribute_patch
 from cqsa_arrays.system import binary_tables
 from cqsa_arrays.system.binary_tables import BinaryTable, attach_tables, names_a_table
+from cqsa_arrays.system.caches import clear_plan_caches
 from cqsa_arrays.system.json_text import tables_in
 
 QUERIES = 96
@@ -431,3 +434,15 @@ def test_the_plan_of_an_output_can_be_drawn_without_the_pieces_of_its_mask(condi
     Path("plan.json").write_text(text)
     assert main(["plot", "plan.json", "-o", "plan.svg"]) == 0
     assert "not in the plan" in Path("plan.svg").read_text()
+
+
+def test_a_resumed_job_keeps_no_table_of_its_mask():
+    np.save("k.npy", np.ones((70_000, 2)))
+    ids = cqsa.table(np.arange(70_000) % 13)
+    mask = cqsa.visible(lambda query, key: (ids[key] + query) % 3 > 0)
+    stop_early(partial(cqsa.attention, "q.npy", "k.npy", "k.npy", mask=mask, out="out.h5", device="cpu"))
+    clear_plan_caches()
+    cqsa.resume("out.h5")
+    gc.collect()
+    equal_tables = [held for held in gc.get_objects() if type(held) is Table and held == ids]
+    assert all(held.numbers is ids.numbers for held in equal_tables)
