@@ -7,36 +7,35 @@ from setuptools import find_packages, setup
 
 HERE = Path(__file__).parent
 VERSION = re.search(r'__version__ = "(.+?)"', (HERE / "cqsa_arrays" / "version.py").read_text(encoding="utf-8"))[1]
-PLOT = ["matplotlib>=3.8.4,<4"]
+PLOT = ["matplotlib>=3.10.5,<4"]
 # The compiler that the tests of CUDA code need; no GPU and no other part of CUDA.
 NVRTC = 'nvidia-cuda-nvrtc>=13; sys_platform != "darwin"'
 # The peer of examples/denoise_volume.py.
-SCIKIT_IMAGE = "scikit-image>=0.24"
+SCIKIT_IMAGE = "scikit-image>=0.26"
 # tifffile and imagecodecs number their releases by date, so they have no upper bound.
-IMAGES = ["nibabel>=5.3,<6", "mrcfile>=1.5.3,<2", "tifffile>=2024.8.30", "imagecodecs>=2024.9.22"]
+IMAGES = ["nibabel>=5.3,<6", "mrcfile>=1.5.3,<2", "tifffile>=2025.10.16", "imagecodecs>=2025.11.11"]
 # joblib and distributed: what people send between processes must arrive.
 DOCS = [
     "sphinx>=8", "pydata-sphinx-theme>=0.16", "myst-parser>=4", "numpydoc>=1.8", "sphinx-gallery>=0.18",
     "sphinx-design>=0.6", "sphinx-copybutton>=0.5", "sphinxcontrib-programoutput>=0.18", "latex2mathml>=3.77",
-    "scipy>=1.13", "netCDF4>=1.7.2", "xarray>=2025.9", SCIKIT_IMAGE, *PLOT,
+    "scipy>=1.16.1", "netCDF4>=1.7.3", "xarray>=2025.9", SCIKIT_IMAGE, *PLOT,
 ]  # fmt: skip
 ZARR = ["zarr>=3.0.8,<4"]
 # Formats that tests read, written by the libraries to which they belong.
 FORMATS = [
-    "anndata>=0.12", "h5netcdf>=1.4", "netCDF4>=1.7.2", "safetensors>=0.4.3", "tables>=3.10.1", "tensorstore>=0.1.71",
+    "anndata>=0.12", "h5netcdf>=1.4", "netCDF4>=1.7.3", "safetensors>=0.5", "tables>=3.11", "tensorstore>=0.1.79",
     "xarray>=2025.9", *ZARR,
 ]  # fmt: skip
-DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40,<3"]
-TOKENIZERS = "tokenizers>=0.20,<2"
+DASK, RAY = ["distributed>=2026.1"], ["ray>=2.40,<3"]
+TOKENIZERS = "tokenizers>=0.21,<2"
 # Older Hypothesis warns in the first test of a process, because tests/conftest.py calls gc.freeze.
 TEST = [
     "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6.140", "joblib>=1.4", "nbclient>=0.10",
-    "ipykernel>=6.29", "psutil>=5.9", "scipy>=1.13", NVRTC, SCIKIT_IMAGE, TOKENIZERS, *PLOT, *FORMATS, *DASK,
+    "ipykernel>=6.29", "psutil>=5.9", "scipy>=1.16.1", NVRTC, SCIKIT_IMAGE, TOKENIZERS, *PLOT, *FORMATS, *DASK,
     *IMAGES,
 ]  # fmt: skip
 
-# Older h5py asks for the creation properties of each dataset that it opens, which can crash HDF5 if it has strings.
-# Older llvmlite: its LLVM spills registers. Older NumPy: CuPy has no kernels for bfloat16.
+# Older NumPy, h5py, Numba, llvmlite and ml_dtypes have no wheels for Python 3.14.
 # ml_dtypes 0.7.0 takes more than a second to import; 0.6.0 takes 10 ms.
 # deflate, the binding of libdeflate, decodes gzip chunks faster than zlib, and takes 70 kB.
 # threadpoolctl, a single file, keeps BLAS from starting threads beside ours; system/blas.py relies on the
@@ -44,13 +43,10 @@ TEST = [
 # shtab, 23 kB without dependencies, writes the scripts of "cqsa completion".
 # Upper bounds exclude the next major release of each library that our code calls.
 NEEDS = [
-    "numpy>=2.1.2,<3", "h5py>=3.13,<4", "numba>=0.62,<1", "ml_dtypes>=0.5,!=0.7.0,<1", "tqdm>=4.66,<5",
-    "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1", "shtab>=1.14,<2",
+    "numpy>=2.3.2,<3", "h5py>=3.15,<4", "numba>=0.63,<1", "ml_dtypes>=0.5.3,!=0.7.0,<1", "tqdm>=4.66,<5",
+    "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.46,<1", "shtab>=1.14,<2",
     'psutil>=5.9,<9; sys_platform != "linux"',
 ]  # fmt: skip
-# Later versions have no wheels for Intel Macs, and llvmlite's source needs a build of LLVM.
-INTEL_MAC = 'sys_platform == "darwin" and platform_machine == "x86_64"'
-NEEDS += [f"numba<0.63; {INTEL_MAC}", f"llvmlite<0.46; {INTEL_MAC}"]
 
 setup(
     name="cqsa-arrays",
@@ -60,7 +56,7 @@ setup(
     long_description_content_type="text/markdown",
     license="BSD-3-Clause",
     license_files=["LICENSE"],
-    python_requires=">=3.11",
+    python_requires=">=3.14",
     packages=[*find_packages(include=["cqsa_arrays", "cqsa_arrays.*"]), "cqsa_arrays.data"],
     package_dir={"cqsa_arrays.data": "data"},
     package_data={"cqsa_arrays": ["py.typed", "*.pyi", "**/*.cu", "**/*.cuh"], "cqsa_arrays.data": ["*"]},
@@ -78,7 +74,7 @@ setup(
         "test": TEST,
         "docs": DOCS,
         "lint": ["ruff>=0.8", "mypy>=1.13", *PLOT, *ZARR, *DASK, *IMAGES],
-        "bench": ["faiss-cpu>=1.9", "scikit-learn>=1.5", "scipy>=1.13", "torch>=2.6", SCIKIT_IMAGE, *PLOT],
+        "bench": ["faiss-cpu>=1.9", "scikit-learn>=1.5", "scipy>=1.16.1", "torch>=2.6", SCIKIT_IMAGE, *PLOT],
     },
     project_urls={"Method": "https://arxiv.org/abs/2604.20819"},
     entry_points={"console_scripts": ["cqsa = cqsa_arrays.cli:main"]},
@@ -89,9 +85,6 @@ setup(
         "Operating System :: POSIX :: Linux",
         "Environment :: GPU :: NVIDIA CUDA",
         "Programming Language :: Python :: 3 :: Only",
-        "Programming Language :: Python :: 3.11",
-        "Programming Language :: Python :: 3.12",
-        "Programming Language :: Python :: 3.13",
         "Programming Language :: Python :: 3.14",
         "Topic :: Scientific/Engineering",
         "Typing :: Typed",

@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  # One job for each stage of .ci/run. Its pinned packages are those for Python 3.11.
+  # One job for each stage of .ci/run.
   stage:
     name: ${{ matrix.stage }}
     runs-on: ubuntu-latest
@@ -29,23 +29,20 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: .ci/*.txt
       - run: .ci/run ${{ matrix.stage }}
 
   # The README's two commands, with the newest packages, as a new user runs them.
   first-use:
-    name: README on ${{ matrix.os }}, Python ${{ matrix.python }}
+    name: README on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.14"]
-        include:
-          - {os: ubuntu-latest, python: "3.12"}  # for tests/api/test_reference_cycles.py
     defaults:
       run:
         shell: bash
@@ -55,7 +52,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: pip install ".[plot]" && cqsa demo
       - run: pip install ".[test]" && pytest
       - run: pytest tests/api tests/calls tests/cli

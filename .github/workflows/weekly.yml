@@ -19,19 +19,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - {environment: newest, python: "3.14"}
-          - {environment: frameworks, python: "3.14"}
-          - {environment: campaigns, python: "3.14"}
-          - {environment: lowest, python: "3.11"}
-          - {environment: conda, python: "3.14"}
+        environment: [newest, frameworks, campaigns, lowest, conda]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - if: matrix.environment == 'conda'
         uses: mamba-org/setup-micromamba@v3
       - run: pip install tox
