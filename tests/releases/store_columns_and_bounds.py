@@ -18,6 +18,8 @@ import cqsa_arrays as cqsa
 
 IMAGE = np.random.default_rng(0).integers(-8, 8, (8, 21)).astype("f4") / 4
 COLUMN_JOBS = ["mask", "window", "bias", "boolean-bias", "plain-and-column", "passes"]
+# Later releases refuse to begin most of these jobs.
+RELEASES_WITH_COLUMNS = ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf"]
 SUFFIXES = [".h5", ".nc", ".zarr"]
 FIELD = xr.Dataset(
     {
@@ -71,8 +73,9 @@ def store_job(run, suffix):
 
 if __name__ == "__main__":
     os.environ.update(PLAIN_AVX2)
+    column_jobs = COLUMN_JOBS if sys.argv[1] in RELEASES_WITH_COLUMNS else []
     with tarfile.open(STORED / f"{sys.argv[1]}-columns-and-bounds.tar.xz", "w:xz") as archive:
-        for name in (*COLUMN_JOBS, "bounds"):
+        for name in (*column_jobs, "bounds"):
             with TemporaryDirectory() as folder, chdir(folder):
                 if name == "bounds":
                     FIELD.to_netcdf("in.nc")

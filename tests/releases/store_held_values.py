@@ -2,7 +2,7 @@
 
 PYTHONPATH=CHECKOUT:tests python tests/releases/store_held_values.py COMMIT
 
-It is for releases from 83d580b8 on. Use Python 3.11, because the job knows its function by the bytecode.
+It is for releases from 83d580b8 on.
 """
 
 import os

@@ -1,6 +1,8 @@
 """Store stopped jobs and outputs with long tables, which releases up to 07c8cddf record as text.
 
-PYTHONPATH=CHECKOUT:tests python tests/releases/store_tables.py COMMIT
+PYTHONPATH=CHECKOUT:tests python tests/releases/store_tables.py COMMIT [--binary]
+
+From 28958d4d on, ``--binary`` stores them as that release stores far longer tables.
 """
 
 import os
@@ -8,6 +10,7 @@ import sys
 import tarfile
 from contextlib import chdir
 from functools import partial
+from importlib import import_module
 from tempfile import TemporaryDirectory
 
 import numpy as np
@@ -46,7 +49,11 @@ def backward(keywords, out):
 
 if __name__ == "__main__":
     os.environ.update(PLAIN_AVX2)
-    with tarfile.open(STORED / f"{sys.argv[1]}-tables.tar.xz", "w:xz") as archive:
+    kind = "tables"
+    if "--binary" in sys.argv:
+        import_module("cqsa_arrays.system.binary_tables").MAX_TEXT_BYTES = 0
+        kind = "binary-tables"
+    with tarfile.open(STORED / f"{sys.argv[1]}-{kind}.tar.xz", "w:xz") as archive:
         for name, keywords in JOBS.items():
             with TemporaryDirectory() as folder, chdir(folder):
                 points = np.random.default_rng(0).integers(-8, 8, (QUERIES, 2)).astype("f4") / 4

@@ -21,8 +21,6 @@ from support.release_marks import by_release
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import describe
 
-# The changelog names the successors of these keywords of Options.
-REMOVED = ("checkpoint_s", "max_time_s")
 # The lists of the first releases also have these internal names, which no result contains.
 INTERNAL = {
     "CoverError", "InputSpec", "PlotError", "as_source", "describe", "draw_cover", "main", "make_inputs",
@@ -55,11 +53,7 @@ def check_still_offered(released):
 
 def test_names_arguments_and_flags_are_still_offered():
     [latest] = STORED.glob("*.json")
-    released = json.loads(latest.read_text())
-    released["Options"] = [name for name in released["Options"] if name.strip("*=") not in REMOVED]
-    for name in REMOVED:
-        del released[f"Options.{name}"]
-    check_still_offered(released)
+    check_still_offered(json.loads(latest.read_text()))
 
 
 @pytest.mark.parametrize(
@@ -94,6 +88,7 @@ def test_the_next_release_pins_only_what_the_reference_lists():
     "ccb3ea6",
     "ebf2623",
     "07c8cddf",
+    "28958d4d",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):

@@ -5,20 +5,28 @@ from functools import partial
 import numpy as np
 import pytest
 import xarray as xr
-from store_columns_and_bounds import COLUMN_JOBS, OPTIONS, SUFFIXES, column_call, run_with_column, smooth_field
+from store_columns_and_bounds import (
+    COLUMN_JOBS,
+    OPTIONS,
+    RELEASES_WITH_COLUMNS,
+    SUFFIXES,
+    column_call,
+    run_with_column,
+    smooth_field,
+)
 from store_release import stopped_at
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-RELEASES = ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf"]
+RELEASES = [*RELEASES_WITH_COLUMNS, "28958d4d"]
 
 
 def load(path):
     return xr.load_dataset(path, engine="zarr" if path.endswith(".zarr") else "netcdf4")
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES_WITH_COLUMNS)
 @pytest.mark.parametrize("name", COLUMN_JOBS)
 def test_a_job_with_a_column_from_patches_continues(unpack, release, name):
     if this_instruction_set() != "avx2":

@@ -26,7 +26,17 @@ def mode_of(file):
 
 
 @by_release(
-    "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf"
+    "e334379",
+    "9495188",
+    "07f6aac",
+    "52b292f",
+    "d7eaeb2",
+    "389a88d",
+    "299b0d4",
+    "ccb3ea6",
+    "ebf2623",
+    "07c8cddf",
+    "28958d4d",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_resume_and_verify(unpack, capsys, release, name):

@@ -8,7 +8,9 @@ from support.cases.dense import assert_close, dense
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-pytestmark = pytest.mark.parametrize("release", ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf"])
+pytestmark = pytest.mark.parametrize(
+    "release", ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf", "28958d4d"]
+)
 
 
 def assert_is_right(result, name):

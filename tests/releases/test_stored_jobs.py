@@ -40,6 +40,7 @@ SAME_BITS = {
     "ccb3ea6",
     "ebf2623",
     "07c8cddf",
+    "28958d4d",
 }
 RESUME = ["resume", "out.h5", "--quiet"]
 every_job = pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 import json
 import os
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -16,19 +15,17 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-pytestmark = by_release(
-    "68f75de",
-    "e334379",
-    "9495188",
-    "07f6aac",
-    "52b292f",
-    "d7eaeb2",
-    "389a88d",
-    "299b0d4",
-    "ccb3ea6",
-    "ebf2623",
+STORED_WITH_PYTHON_3_11 = (
+    "68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623",
     "07c8cddf",
+)  # fmt: skip
+# A job of map_rows knows its function by the bytecode. This is ``code_text`` of ``weighted_sum`` in Python 3.11.
+BYTECODE_3_11 = bytes.fromhex(
+    "97007c007c017a050000a00000000000000000000000000000000000000000006401ac02a6010000ab01000000000000000064037a0b00005300"
 )
+CODE_TEXT_3_11 = repr((BYTECODE_3_11, ("sum",), "None", "-1", "('axis',)", "2"))
+
+pytestmark = by_release(*STORED_WITH_PYTHON_3_11, "28958d4d")
 
 
 def assert_finished(suffix):
@@ -65,11 +62,11 @@ def test_resume_and_verify(unpack, capsys, release, job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", [job for job in JOBS if job in CALLS])
-def test_the_released_call_continues_its_job_and_fits_its_smallest_budget(unpack, release, job):
+def test_the_released_call_continues_its_job_and_fits_its_smallest_budget(unpack, monkeypatch, release, job):
     if this_instruction_set() != "avx2":
         pytest.skip("a repeated call does not move a job to another instruction set")
-    if job == "map_rows" and sys.version_info[:2] != (3, 11):
-        pytest.skip("the job knows its function by the bytecode of Python 3.11")
+    if job == "map_rows" and release in STORED_WITH_PYTHON_3_11:
+        monkeypatch.setattr("cqsa_arrays.operations.layers.function.code_text", lambda code: CODE_TEXT_3_11)
     unpack(f"{release}-operations", job)
     settings = {"memory": json.loads(Path("memory.json").read_text()), "options": options_of(job)}
     assert call(job, plan=True, out="new.h5", **settings)

@@ -28,7 +28,7 @@ def test_masks_and_scores_give_the_results_of_their_release(release):
         np.testing.assert_allclose(attend(name, value), expected, atol=1e-13)
 
 
-@pytest.mark.parametrize("release", ["30536861", "07c8cddf"])
+@pytest.mark.parametrize("release", ["30536861", "07c8cddf", "28958d4d"])
 def test_arguments_with_labels_or_offsets_give_the_results_of_their_release(release):
     cases = pickle.loads((STORED / f"{release}-labelled.pickle").read_bytes())
     for name, (keyword, data, expected) in cases.items():
@@ -58,7 +58,18 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    reworded = ("ebf2623", "d855171", "7d336ff", "83d580b8", "739947ea", "ad568036", "90071422", "30536861", "07c8cddf")
+    reworded = (
+        "ebf2623",
+        "d855171",
+        "7d336ff",
+        "83d580b8",
+        "739947ea",
+        "ad568036",
+        "90071422",
+        "30536861",
+        "07c8cddf",
+        "28958d4d",
+    )
     wording = "does not fit in 1 B" if release in reworded else "does not fit 1 B"
     assert wording in str(values["error"])
 
@@ -155,6 +166,7 @@ def assert_contains(now, then):
         ("90071422", 7),
         ("30536861", 7),
         ("07c8cddf", 7),
+        ("28958d4d", 7),
     ],
 )
 def test_failed_reports_keep_their_lines_and_keys(release, classes):

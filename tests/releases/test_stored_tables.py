@@ -1,4 +1,4 @@
-"""Jobs and outputs of 0.10.9 list the numbers of tables, which today's hold as Base64 or only name."""
+"""Jobs and outputs of 0.10.9 list the numbers of tables. Those of 0.11.0 hold them as Base64, or in binary."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,13 @@ from cqsa_arrays.durable.records.job_record import JobRecord, read_job_record
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.system import binary_tables
 
-ARCHIVE = "07c8cddf-tables"
+# Each archive with the limit for text under which it is read.
+ARCHIVES = [
+    ("07c8cddf-tables", binary_tables.MAX_TEXT_BYTES),
+    ("07c8cddf-tables", 0),
+    ("28958d4d-tables", binary_tables.MAX_TEXT_BYTES),
+    ("28958d4d-binary-tables", 0),
+]
 OTHERS = {"score": {"score": score(WIDTHS[::-1])}, "mask": {"mask": mask(RESIDUES[::-1])}}
 each_job = pytest.mark.parametrize("name", JOBS)
 
@@ -24,9 +30,11 @@ def _same_instruction_set():
         pytest.skip("a repeated call does not move a job to another instruction set")
 
 
-@pytest.fixture(autouse=True, params=[binary_tables.MAX_TEXT_BYTES, 0], ids=["text", "binary"])
-def _max_text_bytes(request, monkeypatch):
-    monkeypatch.setattr(binary_tables, "MAX_TEXT_BYTES", request.param)
+@pytest.fixture(params=ARCHIVES, ids=lambda case: f"{case[0]}-{case[1]}")
+def archive(request, monkeypatch):
+    name, max_text_bytes = request.param
+    monkeypatch.setattr(binary_tables, "MAX_TEXT_BYTES", max_text_bytes)
+    return name
 
 
 def inputs():
@@ -49,29 +57,29 @@ def assert_gradients(gradients, name):
 
 
 @each_job
-def test_the_released_call_continues_its_job(unpack, name):
-    unpack(ARCHIVE, name)
+def test_the_released_call_continues_its_job(unpack, archive, name):
+    unpack(archive, name)
     assert 0 < cqsa.status("out.h5").share < 1
     assert_attention(attend(JOBS[name], "out.h5"), name)
     assert cqsa.verify("out.h5", rows=8).passed
 
 
 @each_job
-def test_a_released_job_resumes_from_its_folder(unpack, name):
-    unpack(ARCHIVE, name)
+def test_a_released_job_resumes_from_its_folder(unpack, archive, name):
+    unpack(archive, name)
     assert_attention(cqsa.resume("out.h5"), name)
     assert_gradients(cqsa.resume("passes.h5"), name)
 
 
 @each_job
-def test_the_released_call_continues_its_passes(unpack, name):
-    unpack(ARCHIVE, name)
+def test_the_released_call_continues_its_passes(unpack, archive, name):
+    unpack(archive, name)
     assert_gradients(backward(JOBS[name], "passes.h5"), name)
     assert cqsa.verify("passes.h5", rows=4).passed
 
 
 def test_a_released_job_gets_files_for_its_tables_when_it_moves(unpack, monkeypatch):
-    unpack(ARCHIVE, "score")
+    unpack("07c8cddf-tables", "score")
     monkeypatch.setattr(binary_tables, "MAX_TEXT_BYTES", 0)
     monkeypatch.setattr(JobRecord, "uses_device_of", lambda job, plan: job.moves > 0)
     stopped_at(0, lambda: cqsa.resume("out.h5", device="cpu"))
@@ -84,15 +92,15 @@ def test_a_released_job_gets_files_for_its_tables_when_it_moves(unpack, monkeypa
 
 
 @each_job
-def test_a_released_output_serves_as_the_forward_pass(unpack, name):
-    unpack(ARCHIVE, name)
+def test_a_released_output_serves_as_the_forward_pass(unpack, archive, name):
+    unpack(archive, name)
     gradients = cqsa.attention_backward("q.npy", "k.npy", "k.npy", "q.npy", **JOBS[name], forward="finished.h5")
     assert_gradients(gradients, name)
 
 
 @each_job
-def test_another_table_is_refused(unpack, name):
-    unpack(ARCHIVE, name)
+def test_another_table_is_refused(unpack, archive, name):
+    unpack(archive, name)
     for call, out in ((attend, "out.h5"), (backward, "passes.h5")):
         with pytest.raises(cqsa.ArgumentError, match=r"has another one \(a table has other numbers\)"):
             call(OTHERS[name], out)
