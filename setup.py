@@ -28,7 +28,6 @@ FORMATS = [
 ]  # fmt: skip
 DASK, RAY = ["distributed>=2026.1"], ["ray>=2.40,<3"]
 TOKENIZERS = "tokenizers>=0.21,<2"
-# Older Hypothesis warns in the first test of a process, because tests/conftest.py calls gc.freeze.
 TEST = [
     "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6.140", "joblib>=1.4", "nbclient>=0.10",
     "ipykernel>=6.29", "psutil>=5.9", "scipy>=1.16.1", NVRTC, SCIKIT_IMAGE, TOKENIZERS, *PLOT, *FORMATS, *DASK,
