@@ -175,7 +175,7 @@ def patches(
         How patches continue beyond the ends of all axes of the grid, or of each, as in `numpy.pad`.
     dtype : dtype, optional
         The float type to which the elements are converted. Without it, a call promotes them like those of any other
-        input, so integers are computed in float64. A call warns if a cell overflows in it.
+        input, so integers are computed in float64. A cell that overflows in it is refused.
     fill : float, optional
         The number that replaces missing elements, which are NaN and the fill values of a file. It is in the unit of the
         unpacked values. If ``k`` has a fill, its missing cells are hidden. If ``q`` has one, the results of its missing

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,10 +17,10 @@ from ..storage import Argument, Output, TokenSource
 from ..storage.arguments.dimensions import is_generated
 from ..storage.arguments.pairing import Axis, axes_of, check_axes
 from ..storage.base.layout import MAX_FILE_RANK, MAX_GRID_RANK
-from ..storage.coordinates.labels import WINDOW, check_positions, comparing, first_difference
+from ..storage.coordinates.labels import WINDOW, check_column_names, check_positions, comparing, first_difference
 from ..storage.grids.column import is_from_patches
 from ..storage.grids.geometry import PatchGeometry, shape_text
-from ..storage.grids.overflow import OverflowWatch, largest_number
+from ..storage.grids.overflow import OverflowWatch, largest_number, refuse_overflow
 from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of, patches_in
 from ..storage.sources.inputs import MASKS, PAIRS
@@ -119,16 +120,15 @@ def share_missing_cells(inputs: Inputs) -> None:
 
 
 def watch_overflow(inputs: Inputs, outputs: list[Output]) -> None:
-    """Make the patches of a call warn once for each type in which cells overflow. Values must fit the result too."""
-    watches: dict[np.dtype, OverflowWatch] = {}
+    """Make patches of integers refuse cells that overflow in a call, and those of v warn if the result may."""
     for name, source in inputs.named.items():
         patches = patches_in(source)
         if patches is None or patches.dtype == np.bool_:
             continue
-        dtype = patches.dtype if patches.dtype.kind not in "iu" else source.dtype
-        if name == "v":
-            dtype = min(dtype, outputs[0].dtype, key=largest_number)
-        patches.overflow_watch = watches.setdefault(dtype, OverflowWatch(dtype))
+        if patches.dtype.kind in "iu":
+            patches.checks.append(partial(refuse_overflow, source.dtype))
+        if name == "v" and largest_number(outputs[0].dtype) < largest_number(source.dtype):
+            patches.checks.append(OverflowWatch(outputs[0].dtype).check)
 
 
 def _cells_call(argument: str, keys: PatchGeometry) -> str:
@@ -288,6 +288,8 @@ def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_cha
                 check_positions(axis.labels, key_axis.labels, argument, "k", of_features=of_channels)
         except ArgumentError as error:
             raise error.with_remedy(remedy) from None
+        if of_channels:
+            check_column_names(axis.labels, key_axis.labels, argument, "k")
 
 
 def with_grid(output: Output, inputs: Inputs, reduction: Reduction) -> Output:

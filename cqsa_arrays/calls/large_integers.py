@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
+from functools import partial
 
 import numpy as np
 
@@ -11,6 +13,7 @@ from ..durable.provenance.inputs import part_files
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource, TokenSource, unconverted
+from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.source import patches_in
 from ..storage.integrity.content import sample_blocks
 from ..storage.sources.centred import CentredPoints, is_wide_integer
@@ -44,6 +47,10 @@ def has_large_integers(score: object, inputs: Mapping[str, TokenSource]) -> bool
 
 def with_exact_distances(request: Request, inputs: Inputs, score: Distance) -> Inputs:
     """Return ``inputs``, centred if they have large integers. Raises ArgumentError if that does not suffice."""
+    for name, source in points_among(inputs.named).items():
+        patches = patches_in(source)
+        if patches is not None and is_wide_integer(patches.cells.dtype):
+            patches.checks.append(partial(_refuse_rounded_cells, name, score, patches.geometry))
     if request.dry_run or not has_large_integers(score, inputs.named):  # a plan reads no values
         return inputs
     record = unfinished_call(request)
@@ -78,20 +85,39 @@ def refuse_rounded_points(score: object, inputs: Mapping[str, TokenSource]) -> N
     if not isinstance(score, Distance) or score.formula is not None:
         return
     for name, source in points_among(inputs).items():
-        if not _has_wide_integers(source):
-            continue
-        steps = _rounding_steps(source)
-        shares = steps / score.bandwidth
-        if shares.max() > MAX_STEP_SHARE:
-            sentence = (
-                f"its integers beyond 2^53 would be rounded to multiples of {steps[shares.argmax()]:.0f}, or"
-                f" {shares.max():.2g} times the bandwidth"
-            )
-            remedy = (
-                "Subtract one reference value from all points while they are integers. If they lie more than 2^53"
-                " apart, make one call for each group of near points."
-            )
-            raise ArgumentError(name, "integers beyond 2^53", "smaller ones", remedy, sentence=sentence)
+        if _has_wide_integers(source):
+            rows = _sampled_rows(source)
+            read_rows = rows
+            if isinstance(source, CentredPoints) and is_wide_integer(source.original.dtype):
+                read_rows = rows - source.centre
+            _refuse_steps(name, _rounding_steps(rows, read_rows), score.bandwidth, "the bandwidth")
+
+
+def _refuse_rounded_cells(name: str, score: Distance, geometry: PatchGeometry, elements: np.ndarray) -> None:
+    """The same for a box of the cells of patches, which are not centred."""
+    if elements.min() >= -MAX_EXACT_INTEGER and elements.max() <= MAX_EXACT_INTEGER:
+        return
+    cells = elements.reshape(-1, math.prod(geometry.channels))
+    steps = _rounding_steps(cells, cells)
+    if score.formula is None:
+        _refuse_steps(name, np.tile(steps, math.prod(geometry.sizes)), score.bandwidth, "the bandwidth")
+    else:  # it names no bandwidth
+        spread = np.ptp(cells, axis=0)
+        _refuse_steps(name, steps, np.where(spread > 0, spread, np.inf), "the range of neighbouring cells")
+
+
+def _refuse_steps(name: str, steps: np.ndarray, scale: object, scale_name: str) -> None:
+    shares = steps / np.asarray(scale)
+    if shares.max() > MAX_STEP_SHARE:
+        sentence = (
+            f"its integers beyond 2^53 would be rounded to multiples of {steps[shares.argmax()]:.0f}, or"
+            f" {shares.max():.2g} times {scale_name}"
+        )
+        remedy = (
+            "Subtract one reference value from all points while they are integers. If they lie more than 2^53"
+            " apart, make one call for each group of near points."
+        )
+        raise ArgumentError(name, "integers beyond 2^53", "smaller ones", remedy, sentence=sentence)
 
 
 def _has_wide_integers(source: TokenSource) -> bool:
@@ -106,12 +132,8 @@ def _is_large(rows: np.ndarray) -> np.ndarray:
     return np.abs(rows.astype(np.float64)) > MAX_EXACT_INTEGER  # missing values are NaN
 
 
-def _rounding_steps(source: TokenSource) -> np.ndarray:
-    """Return for each coordinate the largest step to which float64 rounds it in a sample; 0 if it rounds none."""
-    rows = _sampled_rows(source)
-    read_rows = rows
-    if isinstance(source, CentredPoints) and is_wide_integer(source.original.dtype):
-        read_rows = rows - source.centre
+def _rounding_steps(rows: np.ndarray, read_rows: np.ndarray) -> np.ndarray:
+    """Return for each coordinate the largest step to which float64 rounds ``rows``, read as ``read_rows``, or 0."""
     is_rounded = _is_large(read_rows)
     steps = np.where(is_rounded, np.spacing(np.abs(read_rows.astype(np.float64))), 1.0)
     if rows.dtype.kind in "iu":

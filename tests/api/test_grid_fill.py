@@ -320,7 +320,7 @@ def test_only_nan_beside_the_missing_cells_is_explained(caplog):
     assert "(v: the array has a missing value in the cell (0, 0, 3)). To leave them out, hide their keys" in message
 
 
-def test_cells_that_overflow_get_one_warning(caplog):
+def test_cells_that_overflow_are_refused_and_a_narrower_result_gets_a_warning(caplog):
     image = np.full((5, 6), 65504, "u2")
 
     def denoise(dtype, **arguments):
@@ -332,10 +332,28 @@ def test_cells_that_overflow_get_one_warning(caplog):
     image[2, 3] = 65535
     assert np.isfinite(denoise("float32")).all()
     assert not caplog.messages
-    denoise("float16")
+    words = "such as 65535, which overflow to infinity in float16"
+    with pytest.raises(cqsa.ArgumentError, match=words):
+        denoise("float16")
     denoise("float32", out=np.empty(image.shape, "f2"))
-    assert len(caplog.messages) == 2
-    assert all("such as 65535, which overflow to infinity in float16" in message for message in caplog.messages)
+    [message] = caplog.messages
+    assert words in message
+
+
+def test_cells_that_float64_rounds_too_coarsely_are_refused():
+    steps = np.random.default_rng(0).integers(0, 200, (5, 6))
+    origin = 1_700_000_000_000_000_000
+
+    def weigh(cells, score):
+        rows = cqsa.patches(cells, 3)
+        return cqsa.log_sum_exp(rows, rows, score=score)
+
+    for score in (cqsa.gaussian(10), lambda squared_distance: -squared_distance / 200):
+        with pytest.raises(cqsa.ArgumentError, match="rounded to multiples of 256"):
+            weigh(origin + steps, score)
+    for step, bandwidth in ((256, 1e4), (10**9 + 1, 1e11)):  # exact multiples, and a rounding that does not matter
+        score = cqsa.gaussian(bandwidth)
+        np.testing.assert_allclose(weigh(origin + step * steps, score), weigh(step * steps, score), atol=1e-6)
 
 
 @pytest.mark.parametrize("fill", [np.nan, -np.inf, 1e6, 10**400, True, "mean", [1.0], np.ones(2), 1j])

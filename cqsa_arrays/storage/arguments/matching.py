@@ -22,6 +22,7 @@ from ..base.layout import PAIR_INPUTS, Layout, parse_layout
 from ..coordinates.labels import (
     are_equal,
     are_positions,
+    check_column_names,
     check_levels,
     check_positions,
     comparing,
@@ -498,4 +499,6 @@ def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.nda
         indices = permutation(labels, wanted)
         if indices is None:
             check_positions(labels, wanted, argument, partner[:-1], of_features=partner[-1] == "d")
+            if (argument, partner) == ("k", "qd"):
+                check_column_names(labels, wanted, "k", "q")
     return indices

@@ -180,6 +180,31 @@ def are_positions(labels: Any) -> bool:
     return np.array_equal(labels, np.arange(len(labels)))
 
 
+def advice_for_default_index(labels: Any, wanted: Any) -> str:
+    """Return what to do if one of two axes has the default index of pandas; otherwise "".
+
+    Reindexing by it would take the values of other rows. The indexes of xarray have a name, and are no default.
+    """
+    if not any(getattr(index, "name", "") is None and are_positions(index) for index in (labels, wanted)):
+        return ""
+    return "If both are in the same order, pass the .values of the one that has the default index (0, 1, 2, ...)."
+
+
+def check_column_names(labels: Any, wanted: Any, argument: str, partner: str) -> None:
+    """Raise ArgumentError if the columns of q and k have text names in pandas or xarray, which differ as sets."""
+    for index in (labels, wanted):
+        if isinstance(index, StoredLabels):
+            return
+        names = np.ravel(np.array(list(index), object))  # of all levels
+        if not all(isinstance(name, (str, bytes)) for name in names):
+            return
+    if not has_same_labels(labels, wanted):
+        found, expected = first_unequal_labels(labels, wanted) or ("", "")
+        sentence = f"its columns {found} have other names than those of {partner}, {expected}"
+        remedy = "Give both the same names. If they are in the same order, you can pass its .values instead."
+        raise ArgumentError(argument, f"the columns {found}", f"those of {partner}", remedy, sentence=sentence)
+
+
 def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> None:
     """Log the ``position_remark`` of two axes, or raise its error."""
     remark = position_remark(labels, wanted, argument, partner, of_features=of_features)
@@ -224,6 +249,7 @@ def position_remark(labels: Any, wanted: Any, argument: str, partner: str, *, of
         return shifted
 
     remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
+    remedy = advice_for_default_index(labels, wanted) or remedy
     for axis in (wanted, labels):
         if isinstance(axis, StoredLabels):
             remedy = axis.reordering_advice or remedy

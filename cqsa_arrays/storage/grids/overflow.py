@@ -1,4 +1,4 @@
-"""Warn of cells that are too large for the type to which they are rounded."""
+"""Find cells that are too large for the type to which they are rounded."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from functools import cache
 import ml_dtypes
 import numpy as np
 
+from ...system.errors import ArgumentError
 from ..base.dtypes import dtype_name
 
 logger = logging.getLogger("cqsa_arrays")
@@ -27,26 +28,39 @@ def overflows(numbers: np.ndarray, dtype: np.dtype) -> np.ndarray:
         return np.isinf(numbers.astype(dtype)) & np.isfinite(numbers)
 
 
+def _first_overflow(elements: np.ndarray, dtype: np.dtype) -> str:
+    """Describe the first of the ``elements`` that overflows in ``dtype``; return "" if none does."""
+    largest = largest_number(dtype)
+    if largest_number(elements.dtype) <= largest:
+        return ""
+    with np.errstate(invalid="ignore"):  # signaling NaN
+        least = float(np.fmin.reduce(elements, axis=None))
+        greatest = float(np.fmax.reduce(elements, axis=None))
+    if -largest <= least and greatest <= largest:
+        return ""
+    too_large = elements[overflows(elements, dtype)]
+    if not too_large.size:
+        return ""
+    cells = f"cells such as {float(too_large[0]):g}"
+    return f"{cells}, which overflow to infinity in {dtype_name(dtype)}, whose largest number is {largest:g}"
+
+
+def refuse_overflow(dtype: np.dtype, elements: np.ndarray) -> None:
+    """Raise ArgumentError if one of the ``elements`` overflows in ``dtype``."""
+    found = _first_overflow(elements, dtype)
+    if found:
+        raise ArgumentError("patches", found, "cells that fit", "Choose a wider dtype.", sentence=f"they have {found}")
+
+
 class OverflowWatch:
-    """Logs one warning, for the first cell that overflows in ``dtype``."""
+    """Logs one warning for values that overflow in the ``dtype`` of the result. Their means may still fit."""
 
     def __init__(self, dtype: np.dtype) -> None:
         self._dtype = dtype
-        self._largest = largest_number(dtype)
         self._has_warned = False
 
     def check(self, elements: np.ndarray) -> None:
-        if self._has_warned or largest_number(elements.dtype) <= self._largest:
-            return
-        with np.errstate(invalid="ignore"):  # signaling NaN
-            least = float(np.fmin.reduce(elements, axis=None))
-            greatest = float(np.fmax.reduce(elements, axis=None))
-        if -self._largest <= least and greatest <= self._largest:
-            return
-        too_large = elements[overflows(elements, self._dtype)]
-        if too_large.size:
+        found = "" if self._has_warned else _first_overflow(elements, self._dtype)
+        if found:
             self._has_warned = True
-            logger.warning(
-                "patches have cells such as %g, which overflow to infinity in %s, whose largest number is %g. Choose a"
-                " wider dtype", float(too_large[0]), dtype_name(self._dtype), self._largest,
-            )  # fmt: skip
+            logger.warning("patches have %s. Choose a wider dtype", found)

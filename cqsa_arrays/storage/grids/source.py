@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from functools import partial
 from itertools import product
 
 import numpy as np
@@ -24,7 +25,7 @@ from .edges import PaddedAxis, indices_inside
 from .gather import gather_patches
 from .geometry import PatchGeometry
 from .missing import UNPACKED_CELLS, MissingCells
-from .overflow import OverflowWatch
+from .overflow import refuse_overflow
 
 ROWS = Layout("nd")
 # As a mask or bias, all cells are the elements of one vector.
@@ -66,7 +67,8 @@ class PatchSource(WrappedSource, TokenSource):
         self.take_facts_of(cells)
         self.dtype = dtype
         self.layout = layout
-        self.overflow_watch = None if dtype.kind in "biu" else OverflowWatch(dtype)
+        # They see each box before it is rounded, with its channels last. A call may add its own.
+        self.checks: list[Callable[..., None]] = [] if dtype.kind in "biu" else [partial(refuse_overflow, dtype)]
         count = geometry.cell_count
         self._missing = MissingCells(geometry)
         self.shape = (1, 1, 1, count) if layout == KEYS else (1, 1, count, geometry.row_length)
@@ -243,8 +245,8 @@ class PatchSource(WrappedSource, TokenSource):
         """Return ``elements`` with the axes of the grid first, filled, and with values of the type of this source."""
         geometry = self.geometry
         elements = elements.transpose(*geometry.axes, *geometry.channel_axes)
-        if self.overflow_watch is not None:
-            self.overflow_watch.check(elements)
+        for check in self.checks:
+            check(elements)
         if self.dtype == np.bool_ and elements.dtype != np.bool_:
             elements = as_booleans(self._filled(elements, elements.dtype))
         with np.errstate(over="ignore", invalid="ignore"):  # as in ``astype``, but other threads read too

@@ -118,10 +118,10 @@ def test_missing_cells_are_nan_or_refused():
 
 def test_unrelated_and_shifted_labels_pair_by_position(caplog):
     caplog.set_level(INFO, "cqsa_arrays")
-    k, v = FRAME[:-1].add_prefix("key_"), FRAME[1:]
+    k, v = FRAME[:-1].set_axis([7, 8, 9], axis=1), FRAME[1:]
     assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
     assert "shifted. They are paired by position" in caplog.text
-    assert "k has the labels [key_x, key_y, key_dims], but q has [x, y, dims]" in caplog.text
+    assert "k has the labels [7, 8, 9], but q has [x, y, dims]" in caplog.text
     k, v = FRAME.iloc[[3, 0, 2, 1]], FRAME.iloc[[4, 1, 3, 2]]  # sampled states, and their successors
     assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
     assert {record.levelno for record in caplog.records} == {INFO}
