@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Mapping
 from typing import Any
 
 from ...scoring.expressions.formula import SQUARE
@@ -41,6 +42,14 @@ def with_checked_units(request: Request) -> Request:
             raise misread_job_error(os.fspath(request.out), str(refusal).removesuffix(".")) from refusal
         raise
     return request.with_state(has_checked_units=True)
+
+
+def check_recorded_units(score: Any, arrays: Mapping[str, Any]) -> None:
+    """Raise ArgumentError if the files of q and k of a stored call have units that differ. Reads nothing."""
+    cells = {name: describe_argument(arrays[name]).cells for name in "qk" if name in arrays}
+    points = [(name, array.stored.units) for name, array in cells.items() if array.stored and array.stored.units]
+    if isinstance(score, Distance) and points:
+        _check(score, points)
 
 
 def _units_of_points(points: Argument) -> list[Any]:

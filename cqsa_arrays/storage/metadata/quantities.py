@@ -16,7 +16,7 @@ from ...scoring.meanings import Dates
 from ...system.errors import ArgumentError
 from ...system.text import as_text
 from .times import SECOND_NS, time_unit
-from .unit_names import CALENDAR, Measure, measure_of, split_origin
+from .unit_names import CALENDAR, Measure, differ_by_prefixes, measure_of, split_origin
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -103,7 +103,7 @@ def _shown(unit: object) -> str:
 def check_units(unit: Any, wanted: Any, argument: str, partner: str, remedy: str, *, is_length: bool = False) -> None:
     """Raise ArgumentError if the ``unit`` of ``argument`` is known to differ from the ``wanted`` one of ``partner``.
 
-    None stands for plain numbers, which suit any unit, as does a text without a known meaning.
+    None stands for plain numbers, which suit any unit, as does an unknown text, unless only its prefixes differ.
     """
     verdict = agreement(unit, wanted, is_length=is_length)
     if verdict is Agreement.DIFFERENT:
@@ -138,7 +138,9 @@ def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
     measure = measure_of(_text(unit))
     other_measure = measure_of(_text(other))
     if measure is None or other_measure is None:
-        return _by_conversion(unit, other)
+        verdict = _by_conversion(unit, other)
+        is_multiple = verdict is Agreement.UNKNOWN and differ_by_prefixes(_text(unit), _text(other))
+        return Agreement.DIFFERENT if is_multiple else verdict
     if measure.powers != other_measure.powers:
         may_be_phrase = measure.may_be_phrase or other_measure.may_be_phrase
         return _by_conversion(unit, other) if may_be_phrase else Agreement.DIFFERENT
@@ -177,12 +179,13 @@ def is_other_multiple(unit: Any, base: Any) -> bool:
     """
     measure = measure_of(_text(unit))
     base_measure = measure_of(_text(base))
-    if measure is None or base_measure is None or not measure.powers:
-        return False
-    return any(
+    powers = 1, 2, -1, -2
+    if measure is None or base_measure is None:
+        return any(differ_by_prefixes(_text(unit), _text(base), power) for power in powers)
+    return bool(measure.powers) and any(
         measure.powers == {(name, own * power) for name, own in base_measure.powers}
         and not math.isclose(measure.size, base_measure.size**power)
-        for power in (1, 2, -1, -2)
+        for power in powers
     )
 
 

@@ -1,7 +1,7 @@
 """The meaning of units that are given as text, such as "km", "m s-1" or "days since 2024-01-01".
 
 Symbols follow SI and the CF conventions. The table has only usual units of coordinates: any other text has no known
-meaning, and is never a reason to refuse an array.
+meaning, and differs only from the same text with other prefixes.
 """
 
 from __future__ import annotations
@@ -34,6 +34,13 @@ _PREFIXES = {
     ("\u03bc", "micro"): 1e-6, ("m", "milli"): 1e-3, ("c", "centi"): 1e-2, ("d", "deci"): 0.1, ("h", "hecto"): 1e2,
     ("k", "kilo"): 1e3, ("M", "mega"): 1e6, ("G", "giga"): 1e9,
 }  # fmt: skip
+# Any word may have these too. In the table they would give a meaning to symbols such as "as" and "Ts".
+_RARE_PREFIXES = {
+    ("a", "atto"): 1e-18, ("f", "femto"): 1e-15, ("mu", "micro"): 1e-6, ("da", "deca"): 10.0, ("T", "tera"): 1e12,
+    ("P", "peta"): 1e15, ("E", "exa"): 1e18,
+}  # fmt: skip
+_PARTS_OF_ONE = {"%": 1e-2, "percent": 1e-2, "ppm": 1e-6, "ppb": 1e-9, "ppt": 1e-12}
+_SYMBOLS = {"volt": "V", "watt": "W", "joule": "J", "mole": "mol", "meter": "m", "liter": "L", "litre": "L", "l": "L"}
 _DAY = 86400.0
 _DEGREE = math.pi / 180
 _DIRECTIONS = " ".join(f"degree{s}_{way}" for s in ("", "s") for way in ("north", "east", "n", "e"))
@@ -139,23 +146,76 @@ def _word(word: str) -> Measure | None:
     return _BY_SYMBOL.get(word) or _BY_NAME.get(name) or _BY_NAME.get(name.removesuffix("s"))
 
 
-def _product(text: str) -> Measure | None:
-    size = 1.0
-    powers: Counter[str] = Counter()
+def _factors(text: str) -> list[tuple[str, int]] | None:
+    """Split a product into its words and their powers; None if it is no product."""
+    factors = []
     position = 0
     while position < len(text):
         factor = _FACTOR.match(text, position)
-        measure = _word(factor["word"]) if factor else None
-        if factor is None or measure is None:
+        if factor is None:
             return None
         power = int(factor["power"] or 1)
-        if factor["operator"] == "/":
-            power = -power
+        factors.append((factor["word"], -power if factor["operator"] == "/" else power))
+        position = factor.end()
+    return factors
+
+
+def _product(text: str) -> Measure | None:
+    factors = _factors(text)
+    if factors is None:
+        return None
+    size = 1.0
+    powers: Counter[str] = Counter()
+    for word, power in factors:
+        measure = _word(word)
+        if measure is None:
+            return None
         size *= measure.size**power
         powers.update({base: power * own for base, own in measure.powers})
-        position = factor.end()
     has_only_words = all(word.isalpha() for word in text.split())
     return Measure(size, frozenset(item for item in powers.items() if item[1]), may_be_phrase=has_only_words)
+
+
+def differ_by_prefixes(text: str, other: str, power: int = 1) -> bool:
+    """Whether a unit is ``other`` to this ``power``, but for prefixes that give it another size.
+
+    >>> differ_by_prefixes("mmol m-3", "mol/m3"), differ_by_prefixes("mg/L", "ug/mL"), differ_by_prefixes("V", "W")
+    (True, False, False)
+    """
+    unpaired = _factors(other.removeprefix("1")) or []  # as in "1/V"
+    size = 1.0
+    for word, own in _factors(text.removeprefix("1")) or []:
+        partner = next((one for one in unpaired if own == power * one[1] and _ratio(word, one[0])), None)
+        if partner is None:
+            return False
+        unpaired.remove(partner)
+        size *= _ratio(word, partner[0]) ** own
+    return not (unpaired or math.isclose(size, 1))
+
+
+def _ratio(word: str, other: str) -> float:
+    """Return the size of a unit in ``other``; 0 unless both are multiples of one base."""
+    sizes = _sizes_by_base(word)
+    other_sizes = _sizes_by_base(other)
+    base = min((base for base in sizes if base in other_sizes), key=len, default=None)
+    if base is None:
+        return 0
+    is_other_case = word.lower() == other.lower() and base.islower()  # "Mol" is "mol", but "MW" is not "mW"
+    return 1 if is_other_case else sizes[base] / other_sizes[base]
+
+
+def _sizes_by_base(word: str) -> dict[str, float]:
+    """Return each unit of which ``word`` may be a multiple, with the factor."""
+    name = word.lower()
+    if name.removesuffix("v") in _PARTS_OF_ONE:  # "ppmv" is by volume
+        return {"1": _PARTS_OF_ONE[name.removesuffix("v")]}
+    sizes = {}
+    for (short, long), factor in (_PREFIXES | _RARE_PREFIXES).items():
+        if word.startswith(short) and word != short:
+            sizes[word.removeprefix(short)] = factor
+        if name.startswith(long) and len(name) > len(long) + 3:  # a name may have any case and a plural
+            sizes[name.removeprefix(long).removesuffix("s")] = factor
+    return {_SYMBOLS.get(base, base): factor for base, factor in sizes.items()}
 
 
 def date_fields(text: str) -> tuple[str, ...] | None:

@@ -37,6 +37,22 @@ def in_folder(tmp_path, monkeypatch, caplog):
         ("m s-1", "km/h", "different", "different"),
         ("m2", "m", "different", "different"),
         ("hPa", "Pa", "different", "different"),
+        ("V", "mV", "different", "different"),
+        ("MW", "mW", "different", "different"),
+        ("Jy", "mJy", "different", "different"),
+        ("millivolts", "V", "different", "different"),
+        ("mol m-3", "mmol/m3", "different", "different"),
+        ("mW m-2 sr-1", "W sr-1 m-2", "different", "different"),
+        ("mg/l", "ug/L", "different", "different"),
+        ("ppmv", "ppb", "different", "different"),
+        ("V", "W", "unknown", "unknown"),
+        ("uV", "\u00b5V", "unknown", "unknown"),
+        ("mV", "millivolt", "unknown", "unknown"),
+        ("mg/L", "ug/mL", "unknown", "unknown"),
+        ("Psu", "psu", "unknown", "unknown"),
+        ("mum", "um", "unknown", "unknown"),
+        ("ppm", "ppmv", "unknown", "unknown"),
+        ("ppt", "permille", "unknown", "unknown"),
         ("m", "meters", "unknown", "unknown"),
         ("hPa", "mbar", "unknown", "unknown"),
         ("m/s", "m s**-1", "unknown", "unknown"),
@@ -62,6 +78,15 @@ def in_folder(tmp_path, monkeypatch, caplog):
 def test_units_in_text(unit, other, of_points, of_bandwidth):
     for pair in ((unit, other), (other, unit)):
         assert (agreement(*pair).value, agreement(*pair, is_length=True).value) == (of_points, of_bandwidth)
+
+
+def test_any_unit_with_another_prefix_is_refused():
+    volts = xarray.DataArray(np.ones((4, 1)), attrs={"units": "V"})
+    with pytest.raises(cqsa.ArgumentError, match="'V', but k has 'mV'"):
+        cqsa.top_k(volts, volts.assign_attrs(units="mV"), 1, score=SCORE)
+    widths = cqsa.table(xarray.DataArray(np.ones(4), attrs={"units": "mV2"}))
+    with pytest.raises(cqsa.ArgumentError, match="a table of the function has the unit 'mV2'"):
+        cqsa.top_k(volts, volts, 1, score=lambda squared_distance, key: -squared_distance / widths[key])
 
 
 def test_calendars():
