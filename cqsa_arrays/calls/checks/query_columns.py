@@ -78,12 +78,14 @@ def _bias_cancels(request: Request) -> bool:
 def _check_bias(checked: Pass) -> None:
     bias = checked.request.argument("bias")
     shape = _column_shape(checked, bias)
-    if shape[-2:] == (checked.inputs.lengths["query"], 1):
-        array = _as_array_code(bias)
-        tokens = shape[-2]
-        leading_axes = tokens if len(shape) == 2 else f"*{array}.shape[:-1]"  # several batch axes have been merged
-        for_queries = f"np.broadcast_to({array}, ({leading_axes}, {tokens}))"
-        _refuse_column(checked.request, bias, for_queries)
+    tokens = checked.inputs.lengths["query"]
+    if shape[-2:] != (tokens, 1) or shape == (1, tokens, 1):  # that shape is the way to say "queries", as for a mask
+        return
+    array = _as_array_code(bias)
+    for_queries = f"{array}.reshape(1, {tokens}, 1)"
+    if len(shape) > 2:  # several batch axes may have been merged
+        for_queries = f"np.broadcast_to({array}, (*{array}.shape[:-1], {tokens}))"
+    _refuse_column(checked.request, bias, for_queries)
 
 
 def _check_mask(checked: Pass) -> None:

@@ -69,13 +69,20 @@ def test_both_spellings_of_the_advice_work(argument, kind, caplog):
     assert not caplog.messages
 
 
-@pytest.mark.parametrize("leading_axes", [(1,), (2,), (3, 2), (1, 1, 2), (2, 3, 2)], ids=str)
+@pytest.mark.parametrize("leading_axes", [(1, 1), (2,), (3, 2), (1, 1, 2), (2, 3, 2)], ids=str)
 def test_a_bias_may_have_heads_and_batch_axes(leading_axes):
     x = np.tile(X, (2, 3, 2, 1, 1)) if len(leading_axes) == 3 else np.tile(X, (3, 2, 1, 1))
     bias = np.tile(COLUMNS["bias"], (*leading_axes, 1, 1))
     message = refusal(cqsa.attention, x, x, x, bias=bias)
     for_queries = eval(ADVICE.search(message)[2], {"np": np, "bias": bias})
     assert_close(cqsa.attention(x, x, x, bias=for_queries), cqsa.attention(x, x, x))
+
+
+@pytest.mark.parametrize("leading_axes", [(), (3, 2), (2, 3, 2)], ids=str)
+@pytest.mark.parametrize("kind", ["numpy", "name", "dask"])
+def test_a_bias_with_a_first_axis_of_length_1_is_meant_for_the_queries(kind, leading_axes):
+    x = np.tile(X, (*leading_axes, 1, 1))
+    assert_close(cqsa.attention(x, x, x, bias=KINDS[kind](COLUMNS["bias"][None])), cqsa.attention(x, x, x))
 
 
 def test_a_bias_is_added_where_it_does_not_cancel(caplog):
