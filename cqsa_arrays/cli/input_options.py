@@ -35,6 +35,11 @@ def output_file(**settings: object) -> Option:
 
 
 OVERWRITE = flag(OptionGroup.FILES, "--overwrite", "replace the output file if it exists")
+AS_MATCHED = flag(
+    OptionGroup.ADVANCED, "--as-matched",
+    "join the files of each pattern in the order of their names, even if names or labels speak against that, as in"
+    " an ensemble; leave out files that lack the array",
+)  # fmt: skip
 
 
 def layout(default_text: str, **settings: object) -> Option:

@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
+from contextvars import copy_context
 
 from ..system.errors import (
     FREE_SPACE,
@@ -74,7 +75,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:  # the process is the command, so no caller expects its current GPU back
         stay_on_next_gpu()
     try:
-        return _main(argv, began)
+        return copy_context().run(_main, argv, began)  # so that what a command sets there ends with it
     finally:
         process.flush_streams()
 
@@ -97,9 +98,11 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         check_not_empty(parser, arguments)
         check_input_is_read(arguments, argv)
         # Imported only now: they load NumPy, which must come after the limits above.
+        from ..storage.parts.patterns import JOINS_AS_MATCHED
         from . import commands
         from .trial import try_inputs
 
+        JOINS_AS_MATCHED.set(getattr(arguments, "as_matched", False))
         try_inputs(arguments)  # in child processes, because a damaged file can crash or hang its reader
         subcommand = commands.operation if arguments.command in OPERATIONS else getattr(commands, arguments.command)
         with redirect_stdout(process.PipedOutput(sys.stdout)):

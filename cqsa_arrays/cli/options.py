@@ -48,6 +48,7 @@ def _computing(
         *inputs.SCORES,
         *others,
         run.READS,
+        inputs.AS_MATCHED,
         run.FOLLOW_LINKS,
         run.LOCKING,
         run.JSON,
@@ -88,7 +89,7 @@ _PLAN = (
 
 _UNFINISHED_JOB = (
     run.device("the device of the job", values.DEVICE.words), run.MAX_TIME,
-    *run.MOVED_INPUTS, run.CHECK_INPUTS, run.LOCKING, run.QUIET, run.TRACE, run.JSON,
+    *run.MOVED_INPUTS, run.CHECK_INPUTS, inputs.AS_MATCHED, run.LOCKING, run.QUIET, run.TRACE, run.JSON,
 )  # fmt: skip
 _RESUME_MEMORY = run.memory("the budget of the job; with --device, half of the RAM or of the GPU's memory")
 _LANE_MEMORY = run.memory("the budget of the job")
@@ -137,7 +138,7 @@ _VERIFY = (
         OptionGroup.OWN, "--partial",
         "check a sample of an unfinished job: its finished rows and, for attention, the others' partial results",
     ),
-    *run.MOVED_INPUTS, run.CHECK_INPUTS, run.LOCKING, run.QUIET, run.JSON,
+    *run.MOVED_INPUTS, run.CHECK_INPUTS, inputs.AS_MATCHED, run.LOCKING, run.QUIET, run.JSON,
 )  # fmt: skip
 _COMPARE = (
     positional("result", "A.h5", "output file to check, or a single array such as A.h5:/out"),
@@ -151,7 +152,7 @@ _COMPARE = (
         OptionGroup.OWN, "--rows", values.WHOLE, "number of consecutive rows that --against recomputes", default=256,
     ),
     *_SAMPLE,
-    run.FOLLOW_LINKS, run.LOCKING, run.JSON,
+    inputs.AS_MATCHED, run.FOLLOW_LINKS, run.LOCKING, run.JSON,
 )  # fmt: skip
 
 _MAKE = (
@@ -175,7 +176,7 @@ _MAKE = (
 )  # fmt: skip
 _INFO = (
     positional("path", "FILE", "HDF5, .npy, safetensors or Zarr file, or a quoted pattern such as 'part-*.h5'"),
-    run.FOLLOW_LINKS, run.LOCKING, run.JSON,
+    inputs.AS_MATCHED, run.FOLLOW_LINKS, run.LOCKING, run.JSON,
 )  # fmt: skip
 _COPY_DTYPE = inputs.dtype(
     'the dtype of the inputs, but integers become floats, except in an image; "same" keeps them, as suits a grid',
@@ -191,7 +192,7 @@ _CONVERT = (
         "source", "FILE", "input file with /q, /k and /v, a single array such as store.zarr/q, or an image", nargs="?"
     ),
     _OUT, *map(inputs.input_array, "qkv"), inputs.LAYOUT, _COPY_DTYPE, inputs.OVERWRITE, _SERIES,
-    run.FOLLOW_LINKS, run.LOCKING, run.JSON,
+    inputs.AS_MATCHED, run.FOLLOW_LINKS, run.LOCKING, run.JSON,
 )  # fmt: skip
 
 _DEMO = (

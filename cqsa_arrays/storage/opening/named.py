@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 from collections.abc import Sequence
@@ -23,20 +22,18 @@ from ..lookup.inspection import Locking, PartInspector, has_array, leads_to_arra
 from ..lookup.joining import joined
 from ..parts.bounds import with_unit_of_bounds
 from ..parts.outputs import UNWANTED_MATCH_ADVICE, is_made_from, is_result, with_results_marked
-from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, matches, other_order
+from ..parts.patterns import JOINS_AS_MATCHED, fixed_folder, incomplete_folders, is_pattern, matches
 from ..sources.stored_array import JOINED, VIRTUAL, WHOLE_FILE, Flaw, StoredArray, refuse_reversed_array
 from ..zarr import store as zarr_store
 from .disk_array import DiskArray, dataset_in
 from .references import Reference, only_name, parse_reference
-
-logger = logging.getLogger("cqsa_arrays")
 
 # What a call writes beside its output.
 _OUTPUT_SUFFIXES = (PART_SUFFIX, f"{PART_SUFFIX}.done", JOB_SUFFIX, PASSES_SUFFIX, ".sbatch")
 _OLD_SCRIPT_SUFFIX = re.compile(r"\.sbatch\.[0-9]+")
 _LACKING_ADVICE = Phrase.of(
     "If it has no tokens to add, leave it out: ",
-    Advice("pass a list of the other files to cqsa.open.", "move it, or use a pattern that does not match it."),
+    Advice("pass a list of the other files to cqsa.open.", "pass --as-matched, or use a pattern without it."),
 )
 
 
@@ -85,6 +82,9 @@ class Opener(NamedTuple):
 
     def parts(self, places: Sequence[PartLocation], folder: str, pattern: str = "") -> DiskArray:
         """Open the array of these parts, whose files are in or below ``folder``."""
+        is_list = JOINS_AS_MATCHED.get()
+        if is_list:
+            pattern = ""
         inspect_part = PartInspector(self._part, self.locking)
         parts = []
         patterns = []
@@ -95,12 +95,19 @@ class Opener(NamedTuple):
             except ArgumentError:  # a pattern may match the result of an earlier call, which has other arrays
                 if place.pattern and is_made_from(path, (other.path for other in places), self.locking):
                     continue
-                self._refuse_lacking(place, places)
-                raise
+                lacking = self._lacking_error(place, places)
+                if lacking is None:
+                    raise
+                if is_list and place.pattern and self._surely_lacks(path, place.name):
+                    continue
+                raise lacking from None
+            if is_list:
+                parts.append(part)
+                continue
             if place.flaw is not None:
                 part = replace(part, flaw=place.flaw)
-            if place.pattern and not pattern:
-                part = replace(part, matched_by=place.pattern)
+            if place.pattern:
+                part = replace(part, matched_name=path, matched_by="" if pattern else place.pattern)
             parts.append(part)
             patterns.append(place.pattern or pattern)
         if any(patterns):
@@ -122,12 +129,6 @@ class Opener(NamedTuple):
     def _places_of(self, pattern: str, name: str | None) -> list[PartLocation]:
         """Return the inputs that ``pattern`` matches."""
         files = self.inputs_among(matches(pattern).files, pattern, name)
-        other = other_order(files)
-        if other is not None:  # names prove nothing. Labels, if the parts have any, are checked later
-            logger.info(
-                "%s: %s is joined before %s, because digits are compared as whole numbers. If the names are %s,"
-                " rename the files, or list them in Python", self.argument, other.second, other.first, other.reading,
-            )  # fmt: skip
         flaw = self._omission(pattern, files)
         return [PartLocation(file, name, pattern, flaw) for file in files]
 
@@ -140,19 +141,19 @@ class Opener(NamedTuple):
                 return Flaw(found, f"that array in every part, as in {files[0]}", _LACKING_ADVICE)
         return None
 
-    def _refuse_lacking(self, place: PartLocation, places: Sequence[PartLocation]) -> None:
-        """Raise ArgumentError if ``place`` lacks its array, which another of the ``places`` has."""
+    def _lacking_error(self, place: PartLocation, places: Sequence[PartLocation]) -> ArgumentError | None:
+        """Return an error if ``place`` lacks its array, which another of the ``places`` has."""
         path = place.path
         name = place.name
         if name is None or not self._lacks(path, name):
-            return
+            return None
         other = next((other.path for other in places if other.name == name and not self._lacks(other.path, name)), None)
-        if other is not None:
-            remedy = _LACKING_ADVICE
-            expected = f"that array in every part, as in {other}"
-            found = f"the part {path} without {name}"
-            sentence = f"the part {path} has no {name}, although {other} has one"
-            raise ArgumentError(self.argument, found, expected, remedy, sentence=sentence) from None
+        if other is None:
+            return None
+        expected = f"that array in every part, as in {other}"
+        found = f"the part {path} without {name}"
+        sentence = f"the part {path} has no {name}, although {other} has one"
+        return ArgumentError(self.argument, found, expected, _LACKING_ADVICE, sentence=sentence)
 
     def _lacks(self, path: str, name: str) -> bool:
         try:

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from ...system.wording import Advice, Choice, Phrase
@@ -21,6 +23,8 @@ from ..lookup.joining import layout_advice
 from ..sources.stored_array import JOINED, StoredArray
 from .categories import joined_codes
 from .coordinates import AxisPieces, JoinedCoordinate, Piece, joined_coordinate, pieces_by_axis
+from .outputs import AS_LIST
+from .patterns import other_order
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -30,14 +34,11 @@ MAX_VARIANTS = 4
 MAX_LISTED = 4
 # Labels that restart in each part may begin this share of a step apart.
 START_JITTER = 0.1
-_OVERLAP_ADVICE = Advice(
-    "The parts overlap. Cut the overlap from the files. To read them as they are, pass a list of them to cqsa.open.",
-    "The parts overlap. Cut the overlap from the files, or use a pattern that matches no two that overlap.",
-)
+_OVERLAP_ADVICE = Phrase.of("The parts overlap, as those of an ensemble do. To join them as they are, ", AS_LIST, ".")
 
 
 class Doubt(NamedTuple):
-    """What the labels say against joining parts as they are. It refuses a pattern, but not a list or a mapping."""
+    """What labels or names say against joining parts as they are. It refuses a pattern, but not a list or a mapping."""
 
     sentence: str
     remedy: Phrase
@@ -67,8 +68,8 @@ class PartLabels:
     def check(self, array: StoredArray, argument: str) -> None:
         """Raise ArgumentError, naming the part, if ``array`` has a flaw or labels that contradict each other.
 
-        A pattern is also refused if its labels show another axis, order or set of columns. The parts must fit the
-        layout of ``array``.
+        A pattern is also refused if its labels show another axis, order or set of columns, or if its names leave the
+        order in doubt. The parts must fit the layout of ``array``.
         """
         choice = array.token_axis, array.has_given_layout
         if array.is_recorded or choice in self._checked:
@@ -131,11 +132,7 @@ def _refuse_unreadable(array: StoredArray, found: AxisPieces, argument: str) -> 
     for axis, unreadable in found.unreadable.items():
         if axis != array.token_axis and len(unreadable) + len(found.pieces[axis]) > 1:
             sentence = f"the labels of its parts cannot be compared: {unreadable[0].reason}"
-            advice = Advice(
-                "To join them by position, pass a list of the files to cqsa.open.",
-                "Repair or remove that coordinate, or use a pattern that does not match its file.",
-            )
-            remedy = Phrase.of(advice)
+            remedy = Phrase.of("To join them by position, ", AS_LIST, ".")
             raise ArgumentError(argument, array.pattern, "parts with readable labels", remedy, sentence=sentence)
 
 
@@ -145,7 +142,8 @@ def _check_labels(array: StoredArray, labelled: Sequence[Sequence[Piece]], argum
     for pattern in dict.fromkeys(array.pattern or part.matched_by for part in array.parts):
         if pattern:
             matched = labelled if array.pattern else _matched_by(pattern, labelled)
-            doubt = _first_doubt(array, matched, locking)
+            parts = [part for part in array.parts if array.pattern or part.matched_by == pattern]
+            doubt = _first_doubt(array, matched, locking) or _doubt_of_names(array, parts, matched[array.token_axis])
             if doubt is not None:
                 expected = "parts whose labels agree with the way in which they are joined"
                 raise ArgumentError(argument, pattern, expected, doubt.remedy, sentence=doubt.sentence)
@@ -283,12 +281,11 @@ def _doubt_of_columns(pieces: Sequence[Piece]) -> Doubt | None:
             continue
         name = piece.labels.dimension
         sentence = f"the part {piece.part.place} has {unequal[0]} as {name!r}, but {first.part.place} has {unequal[1]}"
-        advice = Advice(
-            "To match them by label, pass the variable of xarray.open_mfdataset(pattern, join='inner'). To join them"
-            " by position, pass a list of the files to cqsa.open.",
+        by_label = Advice(
+            "To match them by label, pass the variable of xarray.open_mfdataset(pattern, join='inner').",
             f"Save all parts with the same {name!r}, or use a pattern that matches only parts that agree.",
         )
-        return Doubt(sentence, Phrase.of(advice))
+        return Doubt(sentence, Phrase.of(by_label, " To join them by position, ", AS_LIST, "."))
     return None
 
 
@@ -309,11 +306,35 @@ def _doubt_of_order(array: StoredArray, pieces: Sequence[Piece]) -> Doubt | None
         subject = f"the labels of {after.labels.dimension!r}"
         if first > last if falls else first < last:
             sentence = f"{subject} jump back from {last} in {before.part.place} to {first} in {after.part.place}"
-            return Doubt(sentence, Phrase.of(_order_advice(array, pieces, falls=falls)))
+            return Doubt(sentence, _order_advice(array, pieces, falls=falls))
         if first == last and not may_repeat:
             sentence = f"{subject} have {last} both at the end of {before.part.place} and in {after.part.place}"
-            return Doubt(sentence, Phrase.of(_OVERLAP_ADVICE))
+            return Doubt(sentence, _OVERLAP_ADVICE)
     return None
+
+
+def _doubt_of_names(array: StoredArray, parts: Sequence[StoredArray], tokens: Sequence[Piece]) -> Doubt | None:
+    """Return a doubt if the names of ``parts`` probably mean another order, unless their labels confirm this one."""
+    place_by_name = {part.matched_name: part.place for part in parts if part.matched_name}
+    other = other_order(list(place_by_name)) if len(place_by_name) > 1 else None
+    if other is None or (len(tokens) == sum(0 not in part.shape for part in parts) and _confirm_order(tokens)):
+        return None
+    if not other.is_likely:
+        logger.info("%s. The files are joined in that first order", other)
+        return None
+    in_other_order = _listing_advice(array, [place_by_name[name] for name in other.files])
+    remedy = Phrase.of("If the first order is right, ", AS_LIST, ". Otherwise ", in_other_order)
+    return Doubt(f"the order of the files is unclear. {other}", remedy)
+
+
+def _confirm_order(pieces: Sequence[Piece]) -> bool:
+    """Whether the labels run on from each piece to the next. They may fall only if they do so within a piece too."""
+    if not _follow_one_another(pieces):
+        return False
+    ends = np.concatenate([piece.ends for piece in pieces])
+    if any(piece.ends[1] < piece.ends[0] for piece in pieces):
+        ends = ends[::-1]
+    return bool((ends[:-1] <= ends[1:]).all())
 
 
 def _restart(pieces: Sequence[Piece]) -> bool:
@@ -337,16 +358,21 @@ def _begin_together(pieces: Sequence[Piece]) -> bool:
     return bool(not spread or spread < min(steps) * START_JITTER)
 
 
-def _order_advice(array: StoredArray, pieces: Sequence[Piece], *, falls: bool) -> Advice:
+def _order_advice(array: StoredArray, pieces: Sequence[Piece], *, falls: bool) -> Phrase:
     ordered = sorted(pieces, key=lambda piece: (piece.ends.min(), piece.ends.max()))
     if any(after.ends.min() < before.ends.max() for before, after in pairwise(ordered)):
         return _OVERLAP_ADVICE
     places = [piece.part.place for piece in (ordered[::-1] if falls else ordered)]
+    return Phrase.of("If that is intended, ", AS_LIST, ". Otherwise ", _listing_advice(array, places))
+
+
+def _listing_advice(array: StoredArray, places: Sequence[str]) -> Advice:
+    """Return how to join the parts in the order of ``places``."""
     shown = ", ".join(map(repr, places[:MAX_LISTED]))
     if len(places) > MAX_LISTED:
         shown += ", ..."
-    renaming = f"Rename the files so that their names sort in this order: {shown}."
+    renaming = f"rename the files, or make links to them, so that their names sort in this order: {shown}."
     if array.is_grid:  # cqsa.open would join them along another axis
         return Advice(renaming, renaming)
     reversal = ".T" if array.transposed else ""
-    return Advice(f"Name them in order: cqsa.open([{shown}]){reversal}.", renaming)
+    return Advice(f"name them in order: cqsa.open([{shown}]){reversal}.", renaming)

@@ -20,9 +20,10 @@ from ..sources.stored_array import Flaw, StoredArray
 from ..zarr import store as zarr_store
 from ..zarr.store import ZARR_METADATA
 
-UNWANTED_MATCH_ADVICE = Phrase.of(
-    "Move it, or use a pattern that does not match it.", Advice(" If it is a part, pass a list to cqsa.open.", "")
-)
+AS_LIST = Advice("pass a list of the files to cqsa.open", "pass --as-matched")
+"""The way past the refusal of a pattern."""
+
+UNWANTED_MATCH_ADVICE = Phrase.of("Move it, or use a pattern that does not match it. If it is a part, ", AS_LIST, ".")
 
 FIRST_PART = "first_part"
 """The attribute of a conversion of parts: the path of the first one, relative to the folder of the copy."""

@@ -7,15 +7,26 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
+from itertools import pairwise
 from typing import Any, NamedTuple
+
+JOINS_AS_MATCHED: ContextVar[bool] = ContextVar("joins_as_matched", default=False)
+"""Whether a pattern stands for the list of its matches. Commands take no lists, so their option sets it."""
 
 _WILDCARD = re.compile(r"[*?]|\[.+\]")
 _NUMBER = re.compile(r"([0-9]+)")
 _HEXADECIMAL = re.compile(r"[0-9a-f]+", re.IGNORECASE)
-_REAL = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?(e[-+]?[0-9]+)?")
+_REAL = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?(e[-+]?[0-9]{1,2})?")
+# A number within a name. A hyphen is a sign only after another separator, and 1.2.3 has no decimals.
+_DECIMAL = re.compile(r"((?:(?<![^_=/-])-)?(?:(?<![0-9]\.)[0-9]+\.[0-9]+(?!\.?[0-9])|[0-9]+))")
+_SIGN_OR_POINT = re.compile(r"(?<![^_=/-])-[0-9]|[0-9]\.[0-9]")
+_YEAR = re.compile(r"(?<![0-9])(?:1[6-9]|2[0-3])[0-9]{2}(?![0-9])")
+_LAST_DAY = re.compile(r"(?<![a-z0-9])[0-9]{1,2}[-_. ]?$", re.IGNORECASE)
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _MONTH = re.compile(
-    r"(?<![a-z])(jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?|sep(?:t|tember)?"
+    r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z])))"  # the beginning of a word, also in sstJan
+    r"(jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?|sep(?:t|tember)?"
     r"|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)(?![a-z])",
     re.IGNORECASE,
 )
@@ -83,11 +94,28 @@ def _without_numbers(path: str) -> str:
 
 
 class OtherOrder(NamedTuple):
-    """If the names are read as ``reading`` says, then the file ``first`` comes before ``second``, not after it."""
+    """If the names are read as ``reading`` says, then the file ``first`` comes before ``second``, not after it.
+
+    ``files`` has all names in that order. Only a reading that ``is_likely`` is a reason to refuse an array in parts.
+    """
 
     reading: str
     first: str
     second: str
+    files: list[str]
+    is_likely: bool
+
+    def __str__(self) -> str:
+        return (
+            f"{self.second} comes before {self.first} if digits are compared as whole numbers, but not if the names are"
+            f" {self.reading}"
+        )
+
+
+class _Reading(NamedTuple):
+    name: str
+    keys: Sequence[Any]
+    is_likely: bool = True
 
 
 def other_order(files: Sequence[str]) -> OtherOrder | None:
@@ -96,27 +124,49 @@ def other_order(files: Sequence[str]) -> OtherOrder | None:
     >>> other_order(["shard-0a", "shard-01"]).first, other_order(["shard-9", "shard-10"])
     ('shard-01', None)
     """
-    for reading, keys in _other_sort_keys(files):
-        for number in range(1, len(files)):
-            if keys[number] < keys[number - 1]:
-                return OtherOrder(reading, files[number], files[number - 1])
+    for reading, keys, is_likely in _readings(files):
+        number = next((number for number in range(1, len(files)) if keys[number] < keys[number - 1]), None)
+        if number is None:
+            continue
+        ordered = sorted(zip(keys, files, strict=True))
+        # Versions such as 1.1 and 1.10 are no decimals, or they would be the same one.
+        if all(before != after for (before, _), (after, _) in pairwise(ordered)):
+            return OtherOrder(reading, files[number], files[number - 1], [file for _, file in ordered], is_likely)
     return None
 
 
-def _other_sort_keys(files: Sequence[str]) -> Iterator[tuple[str, Sequence[Any]]]:
-    """Yield each other reading that the names allow, with the key of each name."""
-    middles = _varying_texts(files)
-    if all(_REAL.fullmatch(text) for text in middles):
-        yield "numbers with signs and decimals", [float(text) for text in middles]
-    if all(_HEXADECIMAL.fullmatch(text) for text in middles) and _may_be_counters(middles):
-        yield "hexadecimal numbers", [int(text, 16) for text in middles]
+def _readings(files: Sequence[str]) -> Iterator[_Reading]:
+    """Yield each other reading that the names allow, with the key of each name. The likely ones come first."""
+    folder = os.path.dirname(os.path.commonprefix(list(files)))  # noqa: RUF071
+    names = [file[len(folder) :].replace(os.sep, "/") for file in files]
+    middles = _varying_texts(names)
+    if all(map(_REAL.fullmatch, middles)):
+        yield _Reading("numbers with signs and decimals", [float(text) for text in middles])
+    elif any(map(_SIGN_OR_POINT.search, names)):
+        yield _Reading("numbers with signs and decimals", [_pieces(name, _DECIMAL, float) for name in names])
+    if all(map(_MONTH.search, names)):
+        yield _Reading("months", _keys_of_months(names))
+    counts = [int(digits[0], 16) for digits in map(_HEXADECIMAL.match, middles) if digits]
+    if len(counts) == len(files) and max(counts) - min(counts) < len(files):
+        yield _Reading("hexadecimal numbers", counts)
+    elif all(map(_HEXADECIMAL.fullmatch, middles)) and _may_be_counters(middles):
+        yield _Reading("hexadecimal numbers", counts, is_likely=False)
     if len(set(map(len, files))) == 1:
-        yield "text of a fixed width", files
-    months = {tuple(_MONTH.findall(file)) for file in files}
-    if len(months) > 1 and all(months):
-        numbered = (_MONTH.sub(lambda month: f"/{_MONTHS.index(month[0][:3].lower())}/", file) for file in files)
-        # A year decides first, even if it follows the month.
-        yield "months", [(list(map(int, re.findall(r"[0-9]{4,}", file))), natural_order(file)) for file in numbered]
+        yield _Reading("text of a fixed width", files, is_likely=False)
+
+
+def _keys_of_months(names: Sequence[str]) -> list[Any]:
+    """Return keys that sort by what precedes the date, and then by year and month, even in "01jan2024"."""
+    series: dict[str, int] = {}
+    keys = []
+    for position, name in enumerate(names):
+        before, _, after = _MONTH.split(name, maxsplit=1)
+        years = _YEAR.findall(after)
+        if years:
+            before = _LAST_DAY.sub("", before)
+        months = [_MONTHS.index(month[:3].lower()) for month in _MONTH.findall(name)]
+        keys.append((series.setdefault(before, len(series)), years, months, position))
+    return keys
 
 
 def _may_be_counters(texts: Sequence[str]) -> bool:
@@ -138,11 +188,16 @@ def _varying_texts(files: Sequence[str]) -> list[str]:
     return [text.removesuffix(suffix) for text in texts]
 
 
-def natural_order(path: str) -> tuple[list[list[str | int]], str]:
+def natural_order(path: str) -> tuple[list[list[str | float]], str]:
     """Return the key by which names sort folder by folder, with their digits as whole numbers.
 
     >>> sorted(["part-10", "part-9", "part-011"], key=natural_order)
     ['part-9', 'part-10', 'part-011']
     """
-    names = [_NUMBER.split(name) for name in path.replace(os.sep, "/").split("/")]
-    return [[int(text) if index % 2 else text for index, text in enumerate(pieces)] for pieces in names], path
+    return _pieces(path.replace(os.sep, "/"), _NUMBER, int), path
+
+
+def _pieces(path: str, numbers: re.Pattern[str], parse: Callable[[str], float]) -> list[list[str | float]]:
+    """Split the name of each folder, and of the file, into texts and numbers."""
+    names = [numbers.split(name) for name in path.split("/")]
+    return [[parse(text) if index % 2 else text for index, text in enumerate(pieces)] for pieces in names]

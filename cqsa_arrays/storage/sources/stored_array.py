@@ -153,6 +153,8 @@ class StoredArray:
     """The attribute ``calendar`` of times, for a copy. Its ``units`` name only the calendars of models."""
     attributes_mtime_ns: int | None = field(default=None, compare=False)
     """The time of the file in which a Zarr 2 array has its attributes; see ``attributes_time_ns``."""
+    matched_name: str = field(default="", compare=False)
+    """The name by which a pattern has sorted it. The parts of a stored job have none: their order is settled."""
 
     @property
     def has_parts(self) -> bool:

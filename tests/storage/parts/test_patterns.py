@@ -1,6 +1,8 @@
-"""A pattern drops nothing and adds nothing in silence, and notes if its order is in doubt."""
+"""A pattern drops nothing and adds nothing in silence, and is refused if its order is in doubt."""
 
+import hashlib
 import os
+import re
 from pathlib import Path
 
 import h5py
@@ -13,6 +15,7 @@ from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
+from cqsa_arrays.storage.parts import agreement
 from cqsa_arrays.storage.parts.patterns import natural_order, other_order
 
 X = np.random.default_rng(0).standard_normal((24, 4))
@@ -28,7 +31,12 @@ def folder(tmp_path, monkeypatch):
     [
         ([f"shard-{n:02x}-of-14.npy" for n in range(20)], "hexadecimal"),
         ([f"shard-{n:X}.npy" for n in range(20)], "hexadecimal"),
-        ([f"{n:02x}/part-{n:02x}.npy" for n in range(20)], "fixed width"),
+        ([f"{n:02x}/part-{n:02x}.npy" for n in range(20)], "hexadecimal"),
+        (["t0.25_run1.npy", "t0.5_run2.npy"], "decimals"),
+        (["run_1.2.h5", "run_1.10.h5"], "decimals"),
+        (["lat_-10_lon_5.nc", "lat_-5_lon_6.nc"], "signs"),
+        (["15jan2020.nc", "01feb2020.nc"], "months"),
+        (["sstJan.nc", "sstFeb.nc"], "months"),
         (["t-0.25.h5", "t-0.5.h5", "t-1.0.h5"], "decimals"),
         (["lat_-10.nc", "lat_-5.nc"], "signs"),
         (["t-1.npy", "t0.npy", "t1.npy"], "signs"),
@@ -42,13 +50,105 @@ def folder(tmp_path, monkeypatch):
         (["2020-dec.nc", "2021-jan.nc"], None),
         (["a.npy", "b.npy", "c.npy"], None),
         (["only-0a.npy"], None),
+        ([f"run_1.{n}.h5" for n in range(13)], None),
+        ([f"v1.{n}.0.h5" for n in range(8, 13)], None),
+        ([f"{day:%Y.%m.%d}.nc" for day in pd.date_range("2020-12-20", periods=50)], None),
+        ([f"tas_ESM1.2_r{run}i1p1f1_{year}01-{year + 9}12.nc" for run in (2, 10) for year in (1990, 2000)], None),
+        (["jan/01_dec.nc", "jan/02_jan.nc"], None),
+        (["a_2020_jan.nc", "a_2021_mar.nc", "b_2020_feb.nc"], None),
         ([f"jan/step-{n}.npy" for n in (8000, 9000, 10000)], None),
         ([f"well-{row}{n}.npy" for row in "AB" for n in range(1, 13)], None),
     ],
 )
 def test_names_with_a_second_order_are_recognized(names, reading):
     other = other_order(sorted(names, key=natural_order))
-    assert reading in other.reading if reading else other is None
+    assert reading in other.reading and other.is_likely if reading else other is None
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["0.25", "0.5", "0.75"],
+        ["-2", "-1", "0", "1"],
+        ["jan", "feb", "mar"],
+        [f"{number:02x}" for number in range(8, 12)],
+    ],
+)
+def test_a_doubtful_order_is_refused_with_the_list_that_is_meant(names):
+    for name, part in zip(names, np.split(X, len(names)), strict=True):
+        np.save(f"x_{name}.npy", part)
+        np.save(f"keep_{name}.npy", part[:, 0] > 0)
+    np.save("first.npy", X)
+    calls = (
+        lambda: cqsa.attention(X, X, X, mask="keep_*.npy"),
+        lambda: cqsa.segments("keep_*.npy"),
+        lambda: cqsa.patches("x_*.npy", 3)[0],
+        lambda: cqsa.open(["first.npy", "x_*.npy"])[0],
+        lambda: cqsa.layer_norm("x_*.npy"),
+    )
+    for call in calls:
+        with pytest.raises(ArgumentError, match="the order of the files is unclear") as refusal:
+            call()
+    advised = eval(re.search(r"cqsa\.open\(.*\)", str(refusal.value))[0])
+    assert np.array_equal(advised, X)
+
+
+def test_names_that_are_hashes_are_joined(caplog):
+    names = sorted((f"{hashlib.sha256(bytes(size)).hexdigest()[:12]}.npy" for size in range(8)), key=natural_order)
+    assert not other_order(names).is_likely
+    for name, part in zip(names, np.split(X, 8), strict=True):
+        np.save(name, part)
+    assert np.array_equal(cqsa.open("*.npy"), X)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("cause", ["order", "link", "result", "no array", "no folder"])
+def test_a_command_takes_a_refused_pattern_as_matched(cause, capsys):
+    expected = X
+    if cause == "order":
+        np.save("part-1.2.npy", X[:10])
+        np.save("part-1.10.npy", X[10:])
+        pattern = "part-*.npy"
+    elif cause in ("link", "result"):
+        pattern = save_parts(X, (10, 14), "npy")
+        if cause == "link":
+            os.link("part-0.npy", "part-2.npy")
+        else:
+            cqsa.layer_norm("part-0.npy", out="part-2.npy")
+        expected = np.concatenate([X, np.load("part-2.npy")])
+    else:
+        for number, (name, rows) in enumerate(zip("xyx", (X[:10], X, X[10:]), strict=True)):
+            zarr.create_array(f"day-{number}.zarr", name=name, data=rows)
+        pattern = "day-*.zarr:/x" if cause == "no array" else "day-*.zarr/x"
+    attend = ["attend", "--q", pattern, "--k", pattern, "--v", pattern, "--causal", "-o", "out.npy"]
+    for command in (attend, ["convert", pattern, "-o", "copy.npy"], ["compare", pattern, "copy.npy"]):
+        refused = run_without_trial(capsys, *command)
+        assert (refused.code, "pass --as-matched" in refused.err) == (2, True)
+        assert run_without_trial(capsys, *command, "--as-matched").code == 0
+    assert np.array_equal(np.load("copy.npy"), expected)
+    assert np.load("out.npy") == pytest.approx(cqsa.attention(expected, expected, expected, causal=True))
+    with pytest.raises(ArgumentError):  # the option has ended with its command
+        cqsa.open(pattern)[0]
+
+
+@pytest.mark.parametrize("way", ["resume", "list", "command"])
+def test_a_job_that_has_begun_in_a_doubtful_order_goes_on(way, monkeypatch, capsys):
+    names = ["x_1.2.npy", "x_1.10.npy"]
+    for name, part in zip(names, np.split(X, 2), strict=True):
+        np.save(name, part)
+    command = ["attend", "--q", "x_*.npy", "--k", "x_*.npy", "--v", "x_*.npy", "-o", "out.h5"]
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(agreement, "other_order", lambda names: None)
+        assert run_without_trial(capsys, *command, "--prepare").code == 0
+    if way == "resume":
+        cqsa.resume("out.h5")
+    elif way == "list":
+        x = cqsa.open(names)
+        cqsa.attention(x, x, x, out="out.h5", options=cqsa.Options(durable=True))
+    else:
+        assert run_without_trial(capsys, *command, "--as-matched").code == 0
+    assert cqsa.open("out.h5").out[...] == pytest.approx(cqsa.attention(X, X, X))
+    assert cqsa.verify("out.h5").passed
 
 
 @pytest.mark.parametrize("writer", ["layer_norm", "convert"])

@@ -164,12 +164,48 @@ def test_commands_have_advice_of_their_own(capsys):
         run("--layout", "nhd"),
         run_without_trial(capsys, "convert", PATTERN, "--layout", "nhd", "-o", "x.h5"),
     ):
-        assert "Rename the files" in outcome.err
+        assert "rename the files" in outcome.err
         assert "cqsa.open" not in outcome.err
     for number, path in enumerate(re.findall(r"'([^']*\.nc):/x'", outcome.err)):
         os.rename(path, f"part-{number}.nc")
     assert run("--layout", "nhd").code == 0
     assert np.load("out.npy") == pytest.approx(attend(FIELD.values, layout="nhd"))
+
+
+@pytest.mark.parametrize(
+    ("times", "is_confirmed"),
+    [
+        pytest.param([[0, 1], [2, 3]], True, id="rising"),
+        pytest.param([[3, 2], [1, 0]], True, id="falling"),
+        pytest.param([[0], [1]], True, id="one label in each"),
+        pytest.param([[1], [0]], False, id="one label in each, which falls"),
+        pytest.param([[0, 1], [0, 1]], False, id="restarting"),
+        pytest.param([[0, 1], [2, 3], None], False, id="a part without labels"),
+    ],
+)
+def test_labels_may_confirm_a_doubtful_order(times, is_confirmed):
+    parts = [
+        part[:2].drop_vars("time") if labels is None else part[: len(labels)].assign_coords(time=labels)
+        for part, labels in zip(thirds(SERIES), times, strict=False)
+    ]
+    save(parts, ["1.2", "1.10", "1.11"])
+    if is_confirmed:
+        assert np.array_equal(cqsa.open(PATTERN), np.concatenate(parts))
+    else:
+        with pytest.raises(ArgumentError, match="the order of the files is unclear"):
+            attend(PATTERN)
+
+
+@pytest.mark.parametrize("second", [SERIES[2:], SERIES[6:].assign_coords(lon=[1, 2, 7])], ids=["ensemble", "columns"])
+def test_a_command_joins_parts_against_their_labels_on_request(second, capsys):
+    save([SERIES[:6], second])
+    command = ["attend", "--q", PATTERN, "--k", PATTERN, "--v", PATTERN, "--causal", "-o", "out.h5"]
+    refused = run_without_trial(capsys, *command).err
+    assert "pass --as-matched" in refused
+    assert "cut" not in refused.lower().replace(os.getcwd().lower(), "")
+    assert run_without_trial(capsys, *command, "--as-matched", "--prepare").code == 0
+    assert cqsa.resume("out.h5")[...] == pytest.approx(attend(np.concatenate([SERIES[:6], second])))
+    assert cqsa.verify("out.h5").passed
 
 
 def test_a_job_over_a_list_resumes_and_verifies():
