@@ -18,9 +18,11 @@ from ..storage import DiskArray
 from ..storage.base.layout import LAYOUTS, parse_layout
 from ..storage.grids.patches import Patches
 from ..storage.opening.named import with_unwanted_matches_marked
+from ..storage.parts.patterns import JOINS_AS_MATCHED
 from ..storage.sources.stored_array import JOINED
 from ..system.earlier_releases import Quirks, misread_job_error
 from ..system.errors import ArgumentError
+from .checks.distance_units import check_recorded_units
 from .checks.misread_values import misread_values
 from .checks.unapplied_types import check_stored_values
 from .large_integers import refuse_rounded_points
@@ -51,9 +53,10 @@ def misreading(
     quirks: Quirks,
 ) -> str | None:
     """Say what a release with these ``quirks`` has read wrongly in a stored call; None if nothing is known."""
-    if not quirks.is_before_0_11:
-        return None
     try:
+        if not quirks.is_before_0_11:
+            check_recorded_units(attention.score, arrays)
+            return None
         for name, array in describe_arguments(**arrays).items():
             fault = misread_values(array, name, quirks | records[name].quirks)
             if fault is not None:
@@ -97,7 +100,8 @@ def _as_new(array: DiskArray | Patches, name: str, record: KnownInput) -> DiskAr
     if isinstance(array, Patches):
         return array.with_array(_as_new(array.array, name, record))
     stored = replace(array.stored, is_recorded=False)
-    if stored.kind != JOINED or record.given is None:  # only the parts of a pattern have a given folder
+    # Only the parts of a pattern have a given folder.
+    if stored.kind != JOINED or record.given is None or JOINS_AS_MATCHED.get():
         return DiskArray(stored, array.locking)
     pattern = os.path.join(record.given, "*")
     parts = with_unwanted_matches_marked(stored.parts, [pattern] * len(stored.parts), array.locking)

@@ -276,3 +276,16 @@ def test_a_dimension_without_a_variable_is_refused_in_each_argument():
         for call in (*calls, lambda time: cqsa.compare(time, X[:, 0])):
             with pytest.raises(cqsa.ArgumentError, match="a netCDF dimension"):
                 call(file["time"].astype("f8"))
+
+
+def test_a_stored_call_that_took_prefixes_as_equal_is_refused(monkeypatch):
+    q, k = (in_hdf5(np.ones((4, 1)), unit) for unit in ("V", "mV"))
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("cqsa_arrays.storage.metadata.quantities.differ_by_prefixes", lambda *units: False)
+        cqsa.log_sum_exp(q, k, score=SCORE, out="done.h5")
+        with pytest.raises(cqsa.JobStopped):
+            cqsa.log_sum_exp(q, k, score=SCORE, out="out.h5", options=cqsa.Options(durable=True, max_time=0, lanes=2))
+    with pytest.raises(cqsa.StorageError, match=r"'mV'.*Compute it again"):
+        cqsa.verify("done.h5")
+    with pytest.raises(cqsa.StorageError, match=r"'mV'.*restart=True"):
+        cqsa.resume("out.h5")
