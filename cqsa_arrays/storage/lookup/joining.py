@@ -12,7 +12,7 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.units import counted
 from ...system.wording import Choice, Phrase
-from ..base.dtypes import common_dtype
+from ..base.dtypes import BFLOAT16, common_dtype
 from ..base.layout import LAYOUTS, transposing_advice
 from ..base.placement import Placement, Runs, whole
 from ..metadata.encoding import Encoding
@@ -44,6 +44,7 @@ def joined(
     model = _usual_part(filled)
     for part in filled:
         _check_alike(part, model, argument)
+    _refuse_unmarked_bits(filled, argument)
     time_unit = shared_time_unit(filled, argument)
     units = common_units(filled, argument) if time_unit is None else filled[0].units
     parts = [counted_from(part, time_unit) for part in parts]
@@ -84,6 +85,17 @@ def _check_alike(part: StoredArray, model: StoredArray, argument: str) -> None:
         found = f"the part {part.place} in the layout {part.layout}"
         sentence = f"the part {part.place} has the layout {part.layout}, but {model.place} has {model.layout}"
         raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
+
+
+def _refuse_unmarked_bits(parts: Sequence[StoredArray], argument: str) -> None:
+    """Raise ArgumentError for 16-bit integers beside bfloat16, which most formats store as such integers."""
+    marked = next((part for part in parts if part.dtype == BFLOAT16), None)
+    unmarked = next((part for part in parts if part.dtype.name in ("uint16", "int16")), None)
+    if marked is not None and unmarked is not None:
+        found = f"the part {unmarked.place} of type {unmarked.dtype.name}"
+        sentence = f"the part {unmarked.place} has the type {unmarked.dtype.name}, but {marked.place} has bfloat16"
+        remedy = "If it holds the bits of bfloat16, add the attribute dtype='bfloat16'. Otherwise store it as floats."
+        raise ArgumentError(argument, found, "bfloat16 in all parts", remedy, sentence=sentence)
 
 
 def _joined_dtype(parts: Sequence[StoredArray]) -> np.dtype:
