@@ -14,6 +14,7 @@ import numpy as np
 from ...scoring.meanings import Codes
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
+from ...system.text import as_text
 from ..libraries.sliced import read_errors
 from .file_variables import FileVariable
 
@@ -49,7 +50,8 @@ def refuse_masked_values(variable: FileVariable, argument: str) -> None:
     """Raise ArgumentError if ``variable`` has the values of a nullable column, and its mask hides any of them."""
     place = f"{variable.file}:{variable.path}"
     with read_errors(f"the mask of {place}", ...):
-        if len(variable.shape) != 1 or "encoding-type" not in variable.attributes():
+        kind = as_text(variable.group_attributes().get("encoding-type"))
+        if len(variable.shape) != 1 or not str(kind).startswith("nullable"):
             return
         mask = variable.at(posixpath.join(posixpath.dirname(variable.path), "mask"))
         if mask is None or mask.shape != variable.shape:

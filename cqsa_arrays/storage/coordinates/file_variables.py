@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import posixpath
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -75,6 +75,10 @@ class FileVariable(ABC):
     @abstractmethod
     def attributes(self) -> dict[str, Any]:
         """Return a copy of its attributes."""
+
+    def group_attributes(self) -> Mapping[str, Any]:
+        """Return the attributes of its group, if it is read by h5py or zarr."""
+        return {}
 
     @abstractmethod
     def at(self, path: str) -> FileVariable | None:
@@ -188,6 +192,9 @@ class _Hdf5Variable(FileVariable):
                     attributes[name] = stored[name]
         return attributes
 
+    def group_attributes(self) -> Mapping[str, Any]:
+        return self._file[posixpath.dirname(self.path)].attrs
+
     def at(self, path: str) -> FileVariable | None:
         import h5py
 
@@ -297,6 +304,16 @@ class _ZarrVariable(FileVariable):
 
     def attributes(self) -> dict[str, Any]:
         return dict(self.array.attrs)
+
+    def group_attributes(self) -> Mapping[str, Any]:
+        import zarr
+
+        group = posixpath.dirname(self.path).lstrip("/")
+        if hasattr(self.array.store, "root"):  # the array may be the root of its own store
+            return zarr_store.group_attributes(os.path.join(self.file, group))
+        with suppress(FileNotFoundError):  # an array needs no group
+            return zarr.Group.open(zarr.storage.StorePath(self.array.store, group), zarr_format=None).attrs
+        return {}
 
     def at(self, path: str) -> FileVariable | None:
         array = self._open_at(path)

@@ -237,12 +237,12 @@ def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
             remedy = f"Name the store alone: {path}."
             raise ArgumentError(argument, f"no array {name} in {path}", "an array", remedy, sentence=sentence)
         folder = os.path.join(path, name.strip("/"))
-        refuse_nullable_column(_group_attributes(folder), os.path.normpath(folder), argument)
+        refuse_nullable_column(group_attributes(folder), os.path.normpath(folder), argument)
         raise missing_array(path, name.strip("/"), present, argument)
     return path, name
 
 
-def _group_attributes(folder: str) -> dict[str, object]:
+def group_attributes(folder: str) -> dict[str, object]:
     """Like ``root_attributes``, also for Zarr 2."""
     file = os.path.join(folder, ".zattrs")
     if os.path.isfile(file) and os.path.getsize(file) <= MAX_HEADER_BYTES:

@@ -287,3 +287,20 @@ def test_convert_refuses_placeholders(capsys):
     assert done.code != 0
     assert "placeholders" in done.err
     assert not os.path.exists("copy.h5")
+
+
+@pytest.mark.parametrize("path", ["cells.h5ad", "cells.zarr", "cells.zarr.zip"])
+def test_only_the_group_of_a_nullable_column_has_placeholders(path):
+    plain = {"values": np.arange(40.0), "mask": np.arange(40) % 2 == 0}
+    groups = {"dict": plain, "frame": pandas.DataFrame(plain), "age": pandas.array([None, 60] * 20, "Int64")}
+    if path.endswith(".h5ad"):
+        with h5py.File(path, "w") as file:
+            anndata.io.write_elem(file, "uns", groups)
+    else:
+        anndata.io.write_elem(zarr.open_group("cells.zarr", zarr_format=2), "uns", groups)
+        shutil.make_archive("cells.zarr", "zip", "cells.zarr")
+    prefix = f"{path}/uns" if path.endswith(".zarr") else f"{path}:/uns"
+    for name in ("dict", "frame"):
+        assert_close(cqsa.attention(X, X, f"{prefix}/{name}/values"), cqsa.attention(X, X, plain["values"]))
+    with refused(match="placeholders for its missing entries"):
+        cqsa.attention(X, X, f"{prefix}/age/values")
