@@ -111,14 +111,22 @@ def _marks_missing_values(source: TokenSource) -> bool:
 
 def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], inputs: Inputs) -> None:
     """Log a warning that names the first missing value of each ``filled`` input, if one of ``results`` has NaN."""
-    with suppress(CqsaError):  # the result is complete, even if a file cannot be read again
-        if not filled or not _has_nan(results, inputs, filled[0].options):
-            return
+    if not filled or not _has_nan(results, inputs, filled[0].options):
+        return
+    try:
         gaps = _gaps(filled)
-        if gaps:
-            advice = _advice([gap.input for gap in gaps])
-            places = "; ".join(map(str, gaps))
-            logger.warning("the result has NaN, and missing values were read as NaN (%s). %s", places, advice)
+    except CqsaError as error:  # the result is complete, even if a file cannot be read again
+        logger.warning("the result has NaN, and the search for missing values in the inputs has failed: %s", error)
+        return
+    if not gaps:
+        return
+    try:
+        advice = _advice([gap.input for gap in gaps])
+    except Exception:  # a lazy array may run any code, and the warning matters more than its advice
+        logger.debug("the gaps of an input cannot be examined", exc_info=True)
+        advice = "Hide their keys with a mask, or replace them with numbers"
+    places = "; ".join(map(str, gaps))
+    logger.warning("the result has NaN, and missing values were read as NaN (%s). %s", places, advice)
 
 
 def explain_infinite_scores(results: Mapping[str, Any], passes: Sequence[Pass]) -> None:
@@ -130,7 +138,7 @@ def explain_infinite_scores(results: Mapping[str, Any], passes: Sequence[Pass]) 
     sources = checked.inputs.named.values()
     if any(source.device_index is not None for source in sources) or any(map(is_on_gpu, results.values())):
         return  # the call would have to wait for the GPU
-    with suppress(CqsaError):
+    with suppress(CqsaError):  # the inputs cannot be read again, so nothing shows that they are finite
         if not _has_nan(results, checked.inputs, checked.request.options) or not all(map(is_finite, sources)):
             return
         advice = nan_score_advice(score.formula)
@@ -224,11 +232,12 @@ def _has_nan(results: Mapping[str, Any], inputs: Inputs, options: Options) -> bo
     for result in results.values():
         shape = tuple(result.shape)
         intended_count = 0 if missing is None else missing.count * (math.prod(shape) // missing.cell_count)
-        with closing(describe_argument(result, "out").boxes()) as source:
+        # The result is complete, even if it cannot be read again.
+        with suppress(CqsaError), closing(describe_argument(result, "out").boxes()) as source:
             if source.dtype.kind in "biu":
                 continue
             # An output file stores NaN as it is, and decoding would take as long as reading.
-            searched = source.undecoded if isinstance(result, DiskArray) else source
+            searched = source if source.has_fill_values and not isinstance(result, DiskArray) else source.undecoded
             if has_more_nan(searched, intended_count, max_threads(options, None)):
                 return True
     return False
@@ -352,8 +361,9 @@ def _blocks(source: TokenSource) -> Iterator[tuple[Range, np.ndarray]]:
     if has_key_pieces(source):
         source = along_keys(source)
     batch, heads, tokens, dim = source.shape
+    needs_nan = source.has_fill_values and source.dtype.kind in "iu"
     grid = ChunkGrid(source.shape, source.cell, np.dtype(np.float64).itemsize, token_major=source.token_major)
     for box in grid.joined().boxes(Range(0, batch), Range(0, heads), Range(0, tokens)):
-        block = np.empty((*map(len, box), dim), source.dtype)
+        block = np.empty((*map(len, box), dim), np.float64 if needs_nan else source.dtype)
         source.read(*box, block)
         yield box[2], block

@@ -11,6 +11,7 @@ from support.fresh_process import in_fresh_process
 from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import missing_values
 
 TOKENS = 60
 TIMES = np.arange(float(TOKENS))[:, None]
@@ -293,3 +294,40 @@ def test_choosing_the_advice_stays_in_the_budget(tmp_path):
     long = in_file(values, -999.0, tmp_path / "long.nc")
     cache_kernels()
     assert in_fresh_process(peak_of_call, short, long, steady_heap=False) <= 8 << 20
+
+
+def counts_with_gap():
+    counts = np.arange(TOKENS * 3, dtype="int16").reshape(TOKENS, 3)
+    counts[-1] = -999
+    return xarray.DataArray(counts, dims=("time", "site"), name="x", attrs={"_FillValue": -999})
+
+
+@pytest.mark.parametrize("role", ["k", "v"])
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_gaps_in_integers_get_the_warning_and_its_advice(role, is_stored, caplog):
+    counts = counts_with_gap()
+    counts.to_zarr("x.zarr", consolidated=False)
+    inputs = dict.fromkeys("qkv", normal(TOKENS, 3)) | {role: "x.zarr/x" if is_stored else counts}
+    assert np.isnan(cqsa.attention(*inputs.values())).all()
+    [message] = caplog.messages
+    assert f"_FillValue = -999 in token {TOKENS - 1}" in message
+    assert MASK in message
+
+
+@pytest.mark.parametrize(
+    ("step", "error", "words"),
+    [
+        ("_key_gaps", cqsa.StorageError, "_FillValue = -999"),
+        ("_key_gaps", RuntimeError, "_FillValue = -999"),
+        ("_first_missing", cqsa.StorageError, "has failed: gone"),
+    ],
+)
+def test_a_failure_of_the_advice_keeps_the_warning_and_the_result(step, error, words, monkeypatch, caplog):
+    def fail(*_):
+        raise error("gone")
+
+    monkeypatch.setattr(missing_values, step, fail)
+    assert np.isnan(cqsa.attention(TIMES, TIMES, counts_with_gap(), score=SCORE)).all()
+    [message] = caplog.messages
+    assert message.startswith("the result has NaN")
+    assert words in message
