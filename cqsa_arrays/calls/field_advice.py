@@ -53,7 +53,7 @@ def field_advice(request: Request, keys: int) -> str:
         return ""
 
     axis_text = f"dimension {v.dims[token_axis]!r}" if has_labels(v) else "first axis"
-    joining = _labelled_advice(v, token_axis, keys) if has_labels(v) else _reshaping_advice(request, v, keys)
+    joining = _stacking_advice(v, token_axis) if has_labels(v) else _reshaping_advice(request, v, keys)
     advice = f"If its {axis_text} has the tokens, join its other axes: {joining}"
     if "grad_output" in request.arguments:
         advice += " Join the same axes of grad_output."
@@ -93,16 +93,6 @@ def _token_axis(v: Any, k: Any, keys: int) -> int:
     return 0
 
 
-def _labelled_advice(v: Any, token_axis: int, keys: int) -> str:
-    """Return how to join all dimensions of the DataArray ``v`` but one. xarray has not applied its valid range."""
-    if not has_valid_range(v):
-        return _stacking_advice(v, token_axis)
-    reshape = f"reshape({keys}, -1)"
-    if token_axis:
-        reshape = f"swapaxes(0, {token_axis}).{reshape}"
-    return _BY_HAND.format(reshape=reshape)
-
-
 def _stacking_advice(v: Any, token_axis: int) -> str:
     """Return how to join all dimensions of the DataArray ``v`` but one."""
     others = v.dims[:token_axis] + v.dims[token_axis + 1 :]
@@ -129,7 +119,7 @@ def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
     advice = advice or f"open it with netCDF4, and pass v[...].{reshape}."
     if not describe_argument(v).dimensions:
         return advice
-    return f"{advice} Or, if all of it was written, {by_xarray}"  # xarray reads netCDF's default fill value as data
+    return f"{advice} Or, if all of it was written, {by_xarray}"  # else its default fill values would be refused
 
 
 def _reading_advice(request: Request, v: Any, reshape: str) -> str:

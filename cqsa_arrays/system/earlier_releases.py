@@ -46,6 +46,8 @@ class Quirks:
     """Its outputs do not mark cell bounds and grid mappings as coordinates."""
     is_before_0_11: bool = False
     """It accepted inputs that are now refused, and read some as they are no longer read."""
+    guesses_gaps_in_xarray: bool = False
+    """It read ``nodata`` and netCDF's default fill value in a variable of xarray as NaN, and ignored a valid range."""
 
     @classmethod
     def of_version(cls, version: str) -> Quirks:
@@ -66,6 +68,7 @@ class Quirks:
             has_general_masks_beside_grids=release < (0, 8),
             leaves_bounds_unmarked=release == (0, 8),
             is_before_0_11=release < (0, 11),
+            guesses_gaps_in_xarray=release == (0, 11),
         )
 
     @classmethod

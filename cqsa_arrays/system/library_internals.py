@@ -476,7 +476,8 @@ def _dask_relocked_layer(layer: Any) -> Any:
         if _has_lock_keyword(read):
             return _read_with_lock(read, read.kwargs["lock"])
         source = source_of(read)
-        lock = locks.get(id(source), netcdf_lock if type(source).__module__.startswith("netCDF4") else None)
+        is_netcdf = any(str(base.__module__).startswith("netCDF4") for base in type(source).__mro__)
+        lock = locks.get(id(source), netcdf_lock if is_netcdf else None)
         return read if lock is None or len(read.args) > 2 else _read_with_lock(read, lock)
 
     for task in layer.values():

@@ -250,7 +250,10 @@ def test_a_valid_range_is_left_to_no_other_library(opener, attributes):
         assert not re.search("xarray|netCDF4", message)
         if "open it with cqsa.open" in message:
             v = cqsa.open(v)
-        if opener == "cqsa.open" or "cqsa.open" in message:
+        if opener == "DataArray":  # it keeps its encoding, so the call finds the huge number
+            with pytest.raises(cqsa.ArgumentError, match="may be data or a missing value"):
+                cqsa.attention(DAYS, DAYS, followed(message, v), score=SCORE)
+        elif opener == "cqsa.open" or "cqsa.open" in message:
             with pytest.raises(cqsa.ArgumentError, match="outside its attribute"):  # our reader finds the huge number
                 followed(message, v)
         else:
@@ -266,9 +269,8 @@ def test_the_advice_for_a_data_array_with_a_range_is_about_that_array_and_not_it
     with xr.open_dataset("field.nc") as file:
         v = file["t"].isel(lat=slice(latitudes)).transpose(*order)
         message = refusal(cqsa.attention, days, days, v, score=SCORE)
-        decoded = v.where(v <= 50).values
+        decoded = v.where(v <= 50).load()
     assert not re.search("xarray|netCDF4", message)
-    assert "NaN outside its valid range" in message
     assert_smoothed(followed(message, decoded), expected)
 
 

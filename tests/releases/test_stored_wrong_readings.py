@@ -35,7 +35,7 @@ def test_the_released_call_does_not_continue_a_wrong_job(unpack, name):
     assert_call_is_refused(lambda: run_job(name, "out.h5"))
 
 
-@pytest.mark.parametrize("name", ["nodata", "bfloat16", "origins", "categories", "bounds", "xarray"])
+@pytest.mark.parametrize("name", ["nodata", "bfloat16", "origins", "categories", "bounds"])
 def test_a_restart_gives_the_result_of_a_new_call(unpack, name):
     unpack(RELEASE, name)
     result = run_job(name, "out.h5", restart=True)[...]

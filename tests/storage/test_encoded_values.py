@@ -120,6 +120,19 @@ def test_a_fill_value_of_zero_in_zarr_2_is_ambiguous(dtype):
     np.testing.assert_allclose(cqsa.attention(Q, K, advised), dense(Q, K, V.round()), atol=1e-5)
 
 
+@pytest.mark.parametrize("scale", [1, 0.5])
+def test_a_zarr_2_array_is_refused_only_if_it_has_a_zero(scale):
+    counts = np.abs(V).round() + 1
+    attributes = {"_ARRAY_DIMENSIONS": ["t", "f"], "scale_factor": scale}
+    array = zarr.create_array("x.zarr", data=counts.astype("i2"), zarr_format=2, fill_value=0, attributes=attributes)
+    for v in (array, "x.zarr"):
+        assert_close(cqsa.attention(Q, K, v), dense(Q, K, counts * scale))
+    array[-1, -1] = 0
+    for v in (array, "x.zarr"):
+        with pytest.raises(cqsa.ArgumentError, match="zeros may be data"):
+            cqsa.attention(Q, K, v)
+
+
 def test_an_unused_fill_value_does_no_harm():
     zarr.create_array("x.zarr", data=V, attributes={"_FillValue": -9999, "valid_range": [-9, 9]})
     assert_job(dense(V, V, V), *["x.zarr"] * 3)

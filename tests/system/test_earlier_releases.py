@@ -39,6 +39,7 @@ def path(tmp_path):
         ("0.8.0", OF_0_10 | {"leaves_bounds_unmarked"}),
         (cqsa.__version__, set()),
         ("0.10.0", OF_0_10),
+        ("0.11.0", {"guesses_gaps_in_xarray"}),
         ("1.1.0", set()),
         ("unknown", set()),
     ],

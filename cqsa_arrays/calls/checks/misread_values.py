@@ -5,20 +5,33 @@ Only values that occur count: a fill value that the release ignored does no harm
 
 from __future__ import annotations
 
+import json
 import os
+import re
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
+from ...durable.records.call_record import PassesRecord
+from ...durable.records.folder import JobFolder
+from ...durable.records.job_record import JobRecord, read_job_record
 from ...engine import Inputs
-from ...storage import Argument, DiskArray, TokenSource, dataset_in
+from ...storage import Argument, DiskArray, TokenSource, dataset_in, target_of
 from ...storage.base.layout import NO_LAYOUT
+from ...storage.info import output_attributes
 from ...storage.libraries.sliced import is_frame
-from ...storage.metadata.encoding import Fill, was_data_before_0_11
+from ...storage.metadata.conventions import NO_DATA, library_of, normalize
+from ...storage.metadata.encoding import Fill
 from ...storage.sources.box_source import DecodedBoxes
 from ...system.earlier_releases import Quirks, misread_job_error
+from ...system.errors import CqsaError
 from ..request import Request, unfinished_call
+
+# A fill value in the description of an input. Floats have 7 digits there.
+_FILL = re.compile(r"(?:netCDF's default )?\w+ = (-?[\d.]+(?:e[-+]\d+)?)(?=(?: and [^,]+)? read as NaN)")
 
 
 def refuse_misread_values(request: Request, inputs: Inputs) -> None:
@@ -27,6 +40,8 @@ def refuse_misread_values(request: Request, inputs: Inputs) -> None:
     if record is None:
         return
     quirks = Quirks.of_version(record.package)
+    if quirks.guesses_gaps_in_xarray:
+        _refuse_guessed_gaps(request, inputs, record)
     if not quirks.is_before_0_11:
         return
     for name, array in request.arguments.items():
@@ -36,6 +51,43 @@ def refuse_misread_values(request: Request, inputs: Inputs) -> None:
         fault = misread_values(array.opened(layout, request.options), name, quirks)
         if fault is not None:
             raise misread_job_error(request.state.call_out or os.fspath(request.out), fault)
+
+
+def _refuse_guessed_gaps(request: Request, inputs: Inputs, record: PassesRecord | JobRecord) -> None:
+    """Raise StorageError for a number that the job has read as NaN, and ArgumentError for one that is in doubt.
+
+    A job hashes the numbers that xarray shows, so it takes ``array.values`` for the same input. Only its plan tells.
+    """
+    out = request.state.call_out or os.fspath(request.out)
+    recorded = _recorded_inputs(record.outputs if isinstance(record, PassesRecord) else [target_of(out)])
+    for name in recorded.keys() & request.arguments.keys() & inputs.named.keys():
+        array = request.argument(name).cells
+        described = _FILL.finditer(recorded[name]["description"])
+        fills = [fill for fill in described if fill[0] not in inputs[name].description]
+        if array.is_name or not (fills or library_of(array.given) == "xarray"):
+            continue
+        with closing(array.boxes()) as source:
+            has_doubts = isinstance(source, DecodedBoxes) and source.encoding.doubts
+            if not fills and not has_doubts:
+                continue
+            tolerance = 1e-6 if source.dtype.kind == "f" else 0
+            for values in map(source.read, source.small_boxes()):
+                for fill in fills:
+                    if np.isclose(values, float(fill[1]), rtol=tolerance, atol=0).any():
+                        raise misread_job_error(out, f"{name} has numbers that were read as NaN ({fill[0]})")
+
+
+def _recorded_inputs(outputs: list[str]) -> dict[str, Any]:
+    """Return the problems in the plans of the passes that have begun to write these ``outputs``, joined."""
+    problem = {}
+    for out in outputs:
+        job = read_job_record(JobFolder(out))
+        if job is None and out == outputs[-1]:  # such a file is an older result
+            break
+        path = out if job is None else job.paths(JobFolder(out)).output
+        with suppress(CqsaError, KeyError):  # the pass has no output yet
+            problem |= json.loads(str(output_attributes(path, locking=False)["plan"]))["problem"]
+    return problem
 
 
 def misread_values(array: Argument, name: str, quirks: Quirks) -> str | None:
@@ -69,6 +121,7 @@ def _fault_in(array: Argument, quirks: Quirks) -> str | None:
             return f"was read as it is stored, and not as {encoding}"
         ignored_fills = [fill for fill in encoding.fills if _was_ignored(fill, array.given, quirks)]
         skipped_check = encoding.checks_booleans or (quirks.ignores_encodings and bool(encoding.limits))
+        skipped_check |= bool(encoding.doubts)
         if not ignored_fills and not skipped_check:
             return None
         for box in source.small_boxes():
@@ -77,12 +130,12 @@ def _fault_in(array: Argument, quirks: Quirks) -> str | None:
                 if replace(encoding, fills=(fill,)).has_missing(stored):
                     return f"has missing values ({fill}), which were read as data"
             if skipped_check:
-                source.read(box)  # refuses an unwritten flag, or a number outside the valid range
+                source.read(box)  # refuses an unwritten flag, or an invalid or doubtful number
     return None
 
 
 def _was_ignored(fill: Fill, array: Any, quirks: Quirks) -> bool:
-    if quirks.ignores_encodings or was_data_before_0_11(fill, array):
+    if quirks.ignores_encodings or normalize(fill.attribute) in NO_DATA:
         return True
     if quirks.ignores_attrs_of_frames and is_frame(array):
         return True

@@ -63,5 +63,5 @@ def _refuse_hidden_zeros(array: Argument) -> None:
     found = f"a {' and a '.join(attributes)} of 0"
     sentence = f"it has {found}, which arithmetic may have kept, so its zeros may be data or missing values"
     deletions = "; ".join(f"del array.attrs[{attribute!r}]" for attribute in attributes)
-    remedy = f"If they are data, drop that: {deletions}. If they are missing, pass array.where(array != 0)."
+    remedy = f"If they are data, pass array.values, or {deletions}. If they are missing, pass array.where(array != 0)."
     raise ArgumentError(array.role, found, "zeros with one meaning", remedy, sentence=sentence)

@@ -124,7 +124,7 @@ def _read_labels(coordinate: Any, name: str, key: Key) -> np.ndarray:
         if getattr(values.dtype, "tz", None) is not None and values.ndim == 1:  # files have no time zones
             return np.asarray(values[key].to_index().tz_convert(None))
         block = np.asarray(loaded(values[key]).values)
-    encoding = encoding_of(coordinate, block.dtype, name, elements=block) if block.dtype.kind in "iuf" else None
+    encoding = encoding_of(coordinate, block.dtype, name) if block.dtype.kind in "iuf" else None
     return block if encoding is None else encoding.with_gaps(block)
 
 

@@ -36,6 +36,7 @@ from ..libraries.wrappers import mask_of, nested_arrays, unit_of
 from ..lookup.inspection import Locking
 from ..metadata.conventions import library_of, owner_of_attributes
 from ..metadata.encoding import STORING_LIBRARIES, UnappliedType, encoding_of, unapplied_type
+from ..metadata.shown_numbers import input_encoding
 from ..metadata.tensors import refuse_unreadable
 from ..opening.backing_checks import check_backing_datasets
 from ..opening.disk_array import DiskArray
@@ -285,7 +286,7 @@ class Argument:
         check_backing_datasets(array, role)
         dtype = element_dtype(element_type(array, role), role)
         source = SlicedSource(array, dtype, parse_layout(layout, rank, role), role, positions=self.positions)
-        return decoded(source, encoding_of(array, dtype, role), role)
+        return decoded(source, input_encoding(array, dtype, role), role)
 
     def _is_sliced(self) -> bool:
         """Whether it must be read by slicing. Raises as ``check_open``."""
@@ -316,7 +317,7 @@ class Argument:
         check_backing_datasets(array, role)
         dtype = element_dtype(element_type(array, role), role)
         source = SlicedBoxes(array, dtype, role)
-        encoding = encoding_of(array, dtype, role)
+        encoding = input_encoding(array, dtype, role)
         if dtype.kind in "iu" and encoding is None:
             source.has_fill_values = expects_gaps or (isinstance(array, np.ma.MaskedArray) and np.ma.is_masked(array))
         return decoded_boxes(copied_if_costly(source), encoding, role)

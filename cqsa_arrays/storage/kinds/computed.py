@@ -9,7 +9,7 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.library_internals import dask_prototype
 from ..base.layout import Layout
-from ..metadata.conventions import library_of, owner_of_attributes
+from ..metadata.conventions import has_base, library_of, owner_of_attributes
 from ..metadata.encoding import UnappliedType, unapplied_type
 from ..sources.source import SourceMaker, TokenSource
 from .argument import Argument
@@ -24,7 +24,7 @@ class DaskArray(Argument):
 
     def check_open(self) -> None:
         super().check_open()
-        if type(self.given).__name__.startswith("Delayed"):  # it claims every attribute
+        if has_base(self.given, "Delayed"):  # it claims every attribute
             remedy = f"Pass dask.array.from_delayed({self.role}, shape, dtype)."
             raise ArgumentError(self.role, "a delayed value of Dask", "an array with a shape", remedy)
 

@@ -11,7 +11,7 @@ from ...system.wording import type_phrase
 from ..base.archives import READ_ERRORS
 from ..base.layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
 from ..libraries.sliced import LazyArray
-from ..metadata.conventions import dataset_behind, library_of, missing_marks
+from ..metadata.conventions import dataset_behind, has_base, library_of, missing_marks
 from ..metadata.layout_attribute import stated_layout
 from ..metadata.netcdf import is_short
 from ..sources.box_source import BoxSource
@@ -128,6 +128,6 @@ class ZarrArray(InLibraryFile):
         store, path = self.given.store, self.given.path
         if hasattr(store, "root"):  # a store in a local folder
             return str(os.path.join(store.root, path))
-        if type(store).__name__ == "ZipStore":
+        if has_base(store, "ZipStore"):
             return f"{store.path}:{path}" if path else str(store.path)
         return super().shared_name()

@@ -86,8 +86,8 @@ class XarrayArray(LabelledArray):
     @staticmethod
     def accepts(given: Any) -> bool:
         xarray = sys.modules.get("xarray")
-        is_subclass = xarray is not None and isinstance(given, xarray.DataArray)
-        return is_subclass or library_of(given) == "xarray"
+        is_proxy = xarray is not None and isinstance(given, xarray.DataArray)
+        return is_proxy or library_of(given) == "xarray"
 
     @property
     def indexes(self) -> list[Any]:

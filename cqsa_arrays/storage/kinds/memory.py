@@ -25,7 +25,7 @@ from ..libraries.host import HostSource, MemmapSource, base_memmap
 from ..libraries.sliced import as_block
 from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
 from ..metadata.advice import conversion_advice
-from ..metadata.conventions import attributes_of, library_of, refuse_nullable_column
+from ..metadata.conventions import attributes_of, has_base, library_of, refuse_nullable_column
 from ..metadata.tensors import refuse_unreadable
 from ..opening.named import dataset
 from ..opening.references import names_files
@@ -75,7 +75,7 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     # NumPy's scalars have the array interface, too, but are refused like other numbers.
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
-    if library_of(array) in ("h5py", "zarr") and type(array).__name__ == "Group" and array:
+    if library_of(array) in ("h5py", "zarr") and has_base(array, "Group") and array:
         refuse_nullable_column(attributes_of(array), "the group", argument)
     raise ArgumentError(argument, type_phrase(array), EXPECTED, conversion_advice(array, argument))
 

@@ -11,7 +11,7 @@ from ...system.library_internals import xarray_contents
 from ..base.dtypes import SUPPORTED, element_dtype
 from ..base.layout import Layout, parse_layout
 from ..metadata.conventions import is_read_by_xarray
-from ..metadata.encoding import encoding_of
+from ..metadata.shown_numbers import input_encoding
 from .backing import backing_arrays
 from .host import HostSource, is_mapped
 from .sliced import LIBRARY_BYTES, element_type, is_frame
@@ -43,7 +43,7 @@ def labelled_values(array: Any, argument: str) -> LabelledValues | None:
     if values is None or not originals or any(map(is_mapped, originals)):
         return None
     may_be_encoded = array.attrs or is_read_by_xarray(array)
-    if may_be_encoded and encoding_of(array, values.dtype, argument, elements=values) is not None:
+    if may_be_encoded and input_encoding(array, values.dtype, argument, values) is not None:
         return None  # only slices are decoded
     element_dtype(values.dtype, argument)
     return LabelledValues(values, originals)

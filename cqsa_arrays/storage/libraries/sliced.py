@@ -25,14 +25,14 @@ from ...system.wording import type_phrase
 from ..base.archives import READ_ERRORS
 from ..base.chunk_grid import ChunkGrid
 from ..base.dtype_advice import column_advice
-from ..base.dtypes import SUPPORTED, VECTOR_INPUTS, copy_elements
+from ..base.dtypes import SUPPORTED, copy_elements
 from ..base.layout import PAIR_INPUTS, Layout
 from ..base.overlap import share_elements
 from ..metadata.advice import conversion_advice
 from ..metadata.conventions import (
     attributes_of,
-    check_zero_fill,
     dataset_behind,
+    has_base,
     is_hdf5_text,
     library_of,
     names_bfloat16,
@@ -40,8 +40,8 @@ from ..metadata.conventions import (
     owner_of_attributes,
     refuse_open_matlab_object,
 )
-from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
+from ..metadata.shown_numbers import input_encoding
 from ..metadata.tensors import refuse_unreadable
 from ..metadata.views import RowSliced, element_shape, viewed_dataset
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
@@ -174,7 +174,7 @@ def sliceable(array: Any, argument: str) -> Any:
         return with_checked_chunks(array)
     if library_of(array) == "tensorstore":  # a slice of a store keeps the indices of the whole
         return array.translate_to[0]
-    if library_of(array) == "tables" and type(array).__name__ in ("Column", "Table"):
+    if library_of(array) == "tables" and has_base(array, "Column", "Table"):
         return RowSliced(array, 1)
     if isinstance(array.dtype, np.dtype) and array.dtype.shape:
         return RowSliced(array, len(array.shape))
@@ -220,7 +220,7 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
             refuse_placeholder(owner, argument)
         refuse_open_matlab_object(owner, argument)
         block = _stored_slice(sliceable(array, argument), key, argument)
-    encoding = encoding_of(array, block.dtype, argument, elements=block)
+    encoding = input_encoding(array, block.dtype, argument, block)
     return block if encoding is None else encoding.decoded(block, argument)
 
 
@@ -334,8 +334,6 @@ def element_type(array: Any, argument: str) -> np.dtype:
     array = sliceable(array, argument)
     if getattr(array.dtype, "kind", None) == "M":  # times; a slice would give objects if they have a time zone
         return np.dtype("datetime64[ns]")
-    if argument in VECTOR_INPUTS:  # q, k and v, as opposed to masks and biases
-        check_zero_fill(array, argument)  # zeros in a Zarr array may mean "missing"
     with suppress(TypeError):  # a type of the library's own, which NumPy does not know
         declared = np.dtype(array.dtype)
         if declared.name in SUPPORTED:

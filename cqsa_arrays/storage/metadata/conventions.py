@@ -13,7 +13,8 @@ import struct
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -67,6 +68,15 @@ _NULLABLE_COLUMNS = {
 }
 # The text of the type in any library, such as "torch.bfloat16".
 _BFLOAT16 = re.compile(r"\b(bfloat16|bf16)\b", re.IGNORECASE)
+
+# A subclass of one of these classes belongs to its library. Other bases are interfaces, as for xarray's backends.
+_BASE_CLASSES = {
+    "AnnData", "Array", "BaseVariable", "Client", "Column", "DaskMethodsMixin", "DataArray", "DataFrame", "Dataset",
+    "Group", "Index", "Node", "Series", "Variable", "sparray", "spmatrix",
+}  # fmt: skip
+_LIBRARIES = ("anndata", "dask", "distributed", "h5py", "pandas", "scipy", "xarray")
+# For these, that holds only if the subclass has no slices of its own, which may decode the values.
+_SLICED_LIBRARIES = ("h5netcdf", "netCDF4", "tables", "zarr")
 
 SHOWN_CHARACTERS = 40
 
@@ -170,13 +180,26 @@ def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: st
     if all(is_mark(name, value) for name, value in attributes.items()):
         # Without packing, a valid range has one meaning, however it is spelled. ISTP has VALIDMIN and VALIDMAX.
         doubtful = {name: value for name, value in doubtful.items() if normalize(name) in FILLS}
-    for name in array.attrs:
-        neutral = _OTHER_PACKING.get(normalize(name))
-        if neutral is not None and not np.all(np.asarray(array.attrs[name]) == neutral):
-            doubtful[name] = array.attrs[name]
+    doubtful |= _other_packing(array)
     packing = {name: attributes[name] for name in ("scale_factor", "add_offset") if name in attributes}
     if packing and _is_of_hdf_eos(array):
         doubtful |= packing
+    _refuse_formulas(doubtful, location, argument)
+
+
+def refuse_gain(array: Any, location: str, argument: str) -> None:
+    """Raise ArgumentError if ``array``, which has a fill value, has a number such as a gain or an offset."""
+    numbers = {name: value for name, value in _other_packing(array).items() if _holds_numbers(value)}
+    _refuse_formulas(numbers, location, argument)
+
+
+def _other_packing(array: Any) -> dict[str, Any]:
+    attributes = attributes_of(array)
+    neutral = {name: _OTHER_PACKING[normalize(name)] for name in attributes if normalize(name) in _OTHER_PACKING}
+    return {name: attributes[name] for name in neutral if np.any(np.asarray(attributes[name]) != neutral[name])}
+
+
+def _refuse_formulas(doubtful: Mapping[str, Any], location: str, argument: str) -> None:
     if doubtful:
         found = f"{location} with the attribute {_format_attributes(doubtful)}, as in HDF-EOS, whose formulas vary"
         remedy = (
@@ -244,16 +267,6 @@ def is_read_by_xarray(array: Any) -> bool:
 def has_zero_fill(array: Any) -> bool:
     """Whether ``array`` is a Zarr 2 array whose zeros xarray takes for missing."""
     return library_of(array) == "zarr" and "_ARRAY_DIMENSIONS" in array.attrs and array.fill_value == 0
-
-
-def check_zero_fill(array: Any, argument: str) -> None:
-    """Raise ArgumentError for a Zarr 2 array whose zeros xarray takes for missing. 0 is also Zarr's default."""
-    if not has_zero_fill(array):
-        return
-    found = "a Zarr array with fill_value = 0, which xarray reads as _FillValue"
-    remedy = "Pass the variable that xarray opens if zeros are missing, and that variable.fillna(0) if they are data."
-    sentence = f"it is {found}, so its zeros may be data or missing values"
-    raise ArgumentError(argument, found, "zeros with one meaning", remedy, sentence=sentence)
 
 
 def zero_fill_attributes(array: Any) -> list[str]:
@@ -356,8 +369,25 @@ def attributes_of(array: Any) -> Mapping[str, Any]:
 
 
 def library_of(array: object) -> str:
-    """The package that defines the type of ``array``, such as "xarray"."""
-    return type(array).__module__.partition(".")[0]
+    """The package that defines the type of ``array``, or the array class from which it derives, such as "xarray"."""
+    return _library_of_type(cast("type", type(array)))
+
+
+@lru_cache(maxsize=256)
+def _library_of_type(kind: type) -> str:
+    libraries: tuple[str, ...] = _LIBRARIES + _SLICED_LIBRARIES
+    for base in kind.__mro__:
+        library = str(base.__module__).partition(".")[0]
+        if library in libraries and base.__name__ in _BASE_CLASSES:
+            return library
+        if library not in _SLICED_LIBRARIES and "__getitem__" in vars(base):
+            libraries = _LIBRARIES
+    return kind.__module__.partition(".")[0]
+
+
+def has_base(array: object, *names: str) -> bool:
+    """Whether the type of ``array``, or one of its bases, has one of these ``names``."""
+    return any(base.__name__ in names for base in type(array).__mro__)
 
 
 def changes_values(attribute: str) -> bool:

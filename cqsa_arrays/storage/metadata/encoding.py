@@ -14,6 +14,7 @@ import numpy as np
 
 from ...system.errors import ArgumentError
 from ...system.pickles import defaults_for_new_fields
+from ..base.dtypes import VECTOR_INPUTS
 from ..base.scanning import flat_pieces
 from .conventions import (
     CF_MISSING,
@@ -26,23 +27,24 @@ from .conventions import (
     is_mark,
     is_read_by_xarray,
     library_of,
-    missing_marks,
     no_data_attributes,
     normalize,
     owner_of_attributes,
     refuse_attributes,
+    refuse_gain,
     refuse_other_packing,
     shown,
     stated_attributes,
     unapplied_attributes,
 )
-from .netcdf import DEFAULT_FILLS, default_fill, is_short, is_variable, may_have_default_fill, prefilled_default
+from .doubts import DEFAULT_FILL, ZERO_FILL, Doubt, refuse_doubtful
+from .netcdf import DEFAULT_FILLS, default_fill, is_short, is_variable, prefilled_default
 from .times import NOT_A_TIME, check_shifted_times, may_be_xarray_time
 
-DEFAULT_FILL = "netCDF's default _FillValue"
 MISSING_TIME = "xarray's missing time"
 # The libraries that return the stored elements, whatever attributes say.
 STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
+_FILE_LIBRARIES = (*STORING_LIBRARIES, "netCDF4")
 _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
 _INT64 = np.dtype("int64")
@@ -108,6 +110,8 @@ class Encoding:
     """Steps that are added last, so that the times of a part count from another origin. An int if they are whole."""
     is_signed_time: bool = False
     """Whether times of uint64 are read as int64 even without a shift, like those of the other parts."""
+    doubts: tuple[Doubt, ...] = ()
+    """The numbers that are refused when they are read."""
 
     @classmethod
     def of_default_fill(cls, dtype: np.dtype, fill: float) -> Encoding:
@@ -137,7 +141,7 @@ class Encoding:
     def only_marks(self) -> bool:
         """Whether elements other than the fill values are the values, with no need for a check."""
         is_as_stored = self.dtype == self.stored_dtype and not self.checks_booleans
-        return is_as_stored and not (self.is_packed or self.limits or self.is_rebased)
+        return is_as_stored and not (self.is_packed or self.limits or self.doubts or self.is_rebased)
 
     @property
     def decodes_in_place(self) -> bool:
@@ -180,6 +184,7 @@ class Encoding:
         if self.time_shift:
             steps.append(f"shifted by {self.time_shift} to the origin of the first part")
         steps += [f"checked against {limits.attribute}" for limits in self.limits]
+        steps += dict.fromkeys(f"checked against {doubt.attribute}" for doubt in self.doubts)
         return ", ".join(steps)
 
     def numbers(self, stored: np.ndarray) -> np.ndarray:
@@ -210,17 +215,19 @@ class Encoding:
         missing = np.zeros(numbers.shape, bool)
         for fill in self.fills:
             missing |= numbers == fill.number
-        values = np.ma.MaskedArray(replace(self, fills=(), limits=()).decoded(stored, ""), missing)
+        doubts = self.doubts if self.is_packed else ()  # otherwise, the label 0 is too common to be refused
+        values = np.ma.MaskedArray(replace(self, fills=(), limits=(), doubts=doubts).decoded(stored, ""), missing)
         return values if self.dtype.kind in "iu" else np.asarray(values.filled(np.nan))
 
     def decode(self, numbers: np.ndarray, values: np.ndarray, label: str) -> None:
         """Decode ``values``, which is a copy of the stored ``numbers``, or the same array. It may be wider than dtype.
 
-        Raises ArgumentError for numbers outside a valid range, and MissingIntegersError if ``values`` has no NaN.
+        Raises ArgumentError for invalid or doubtful numbers, and MissingIntegersError if ``values`` has no NaN.
         """
         if self.checks_booleans and numbers.view(np.uint8).max(initial=0) > 1:
             raise _unwritten_flags_error(label)
         missing = self._missing(numbers, label, as_nan=values.dtype.kind not in "biu")
+        refuse_doubtful(self.doubts, numbers, missing, label)
         for limits in self.limits:
             _check_limits(numbers, missing, limits, label)
         with np.errstate(over="ignore", invalid="ignore"):
@@ -283,29 +290,26 @@ def _check_limits(numbers: np.ndarray, missing: np.ndarray | None, limits: Limit
 
 
 def encoding_of(
-    array: Any,
-    dtype: np.dtype,
-    argument: str,
-    location: str = "an array",
-    *,
-    is_hdf5_input: bool = False,
-    elements: np.ndarray | None = None,
+    array: Any, dtype: np.dtype, argument: str, location: str = "an array", *, is_hdf5_input: bool = False
 ) -> Encoding | None:
     """Return the encoding that the library of ``array`` leaves to be applied to its elements of ``dtype``, if any.
 
-    Integers with a fill value keep their type, as ids must, except in an ``is_hdf5_input``.
-    If only some ``elements`` are to be decoded, pass them to save work. Raises ArgumentError for attributes whose
-    meaning is in doubt.
+    Integers with a fill value keep their type, as ids must, except in an ``is_hdf5_input``. Raises ArgumentError for
+    attributes whose meaning is in doubt. An input that may be of xarray needs ``shown_numbers.input_encoding``.
     """
     dataset = owner_of_attributes(array)
     if dtype == _BOOL and _may_have_unwritten_flags(array, argument):
         return Encoding(_BOOL, _BYTE, _BOOL)
     attributes = unapplied_attributes(dataset)
-    implied_fills = _implied_fills(dataset, dtype) + _default_fills_in_xarray(array, dtype, elements)
-    no_data = _no_data(dataset, dtype)
-    if argument.startswith("mask"):  # a 0 hides its key, whether it is a gap or a flag
-        no_data = {name: value for name, value in no_data.items() if np.any(value)}
-    if not attributes and not implied_fills and not no_data:
+    implied_fills = _implied_fills(dataset, dtype)
+    no_data = no_data_of(dataset, dtype, argument)
+    if no_data and (library_of(dataset) in _FILE_LIBRARIES or is_read_by_xarray(array)):
+        refuse_gain(dataset, location, argument)
+    if library_of(array) == "xarray":
+        no_data = {}
+    is_packed = bool(attributes.keys() & set(CF_SCALING))
+    has_doubtful_zeros = (argument in VECTOR_INPUTS or is_packed) and has_zero_fill(array)
+    if not attributes and not implied_fills and not no_data and not has_doubtful_zeros:
         return None
     marks = {name: value for name, value in attributes.items() if is_mark(name, value)}
     packing = {name: value for name, value in attributes.items() if name not in marks}
@@ -314,24 +318,28 @@ def encoding_of(
         if packing.keys() - set(CF_SCALING) and library_of(array) == "xarray":
             refuse_other_packing(array, attributes, location, argument)
         refuse_attributes(array, packing, location, argument)
+    elif not isinstance(array, Undecoded) and any(normalize(name) in FILLS for name in marks):
+        refuse_gain(array, location, argument)
     is_as_xarray = bool(packing) or (is_hdf5_input and bool(attributes))
     if not is_as_xarray:
         encoding = Encoding(dtype, dtype, dtype)
     else:
         refuse_other_packing(array, attributes, location, argument)
         refuse_attributes(array, _invalid(packing, dtype), location, argument)
-        if has_zero_fill(array):
-            refuse_attributes(array, packing | {"fill_value": 0}, location, argument)
         encoding = _unpacking(stated_attributes(array), dtype, marks, is_packed=bool(packing.keys() - {"_Unsigned"}))
-    fills = _fills({name: value for name, value in marks.items() if normalize(name) in FILLS}, encoding)
-    implied_fills += [fill._replace(was_ignored=True) for fill in _fills(no_data, encoding)]
+    stated_fills = {name: value for name, value in marks.items() if normalize(name) in FILLS}
+    if library_of(array) == "xarray":  # other spellings are in doubt
+        stated_fills = {name: value for name, value in stated_fills.items() if name in CF_MISSING}
+    fills = fills_of(stated_fills, encoding)
+    implied_fills += [fill._replace(was_ignored=True) for fill in fills_of(no_data, encoding)]
     # Under another sign, the default fill value lies in the middle of the range. netCDF4 takes it for data, too.
     if encoding.number_dtype != dtype:
         implied_fills = [fill for fill in implied_fills if fill.attribute in no_data]
     stated_numbers = {fill.number for fill in fills}
     fills += [fill for fill in implied_fills if fill.number not in stated_numbers]
     limits = [stored_limits(name, value, encoding) for name, value in marks.items() if normalize(name) not in FILLS]
-    encoding = replace(encoding, fills=tuple(fills), limits=tuple(limits))
+    doubts = (Doubt(ZERO_FILL, 0),) if has_doubtful_zeros else ()
+    encoding = replace(encoding, fills=tuple(fills), limits=tuple(limits), doubts=doubts)
     if not is_as_xarray:
         return encoding
     numbers = [encoding.scale, encoding.offset, *sorted(fill.number for fill in fills if not fill.was_ignored)]
@@ -369,25 +377,6 @@ def _is_marked_as_signed(attributes: Mapping[str, Any]) -> bool:
     return shown(attributes.get("_Unsigned")) == "'false'"
 
 
-def was_data_before_0_11(fill: Fill, array: Any) -> bool:
-    """Whether the releases before 0.11 read this ``fill`` of ``array`` as data."""
-    if normalize(fill.attribute) in NO_DATA:
-        return True
-    return library_of(array) == "xarray" and fill.attribute not in (*CF_MISSING, MISSING_TIME)
-
-
-def marks_for_copy(array: Any, dtype: np.dtype, argument: str) -> dict[str, Any]:
-    """Return the attributes with which a copy of the elements of ``array`` has the same missing ones.
-
-    Raises as ``missing_marks``.
-    """
-    marks = missing_marks(array, argument)
-    numbers = [fill.number for fill in _default_fills_in_xarray(array, dtype, None)]
-    for value in _no_data(array, dtype).values():
-        numbers += np.ravel(value).tolist()
-    return {**marks, "nodata": numbers} if numbers else marks
-
-
 def _may_have_unwritten_flags(array: Any, argument: str) -> bool:
     """Whether the booleans of ``array`` are an enum of netCDF. Raises ArgumentError if it lacks records."""
     dataset = dataset_behind(array)
@@ -398,13 +387,16 @@ def _may_have_unwritten_flags(array: Any, argument: str) -> bool:
     return bool(dataset.fillvalue)  # h5py shows every other byte than 0 as True
 
 
-def _no_data(array: Any, dtype: np.dtype) -> dict[str, Any]:
+def no_data_of(array: Any, dtype: np.dtype, argument: str) -> dict[str, Any]:
     """Return the ``no_data_attributes`` of ``array``, as they appear among its elements of ``dtype``."""
     stated = no_data_attributes(array) if dtype.kind in "iuf" else {}
-    return {name: _as_unpacked(array, value) for name, value in stated.items()}
+    no_data = {name: as_unpacked(array, value) for name, value in stated.items()}
+    if argument.startswith("mask"):  # a 0 hides its key, whether it is a gap or a flag
+        return {name: value for name, value in no_data.items() if np.any(value)}
+    return no_data
 
 
-def _as_unpacked(array: Any, value: Any) -> Any:
+def as_unpacked(array: Any, value: Any) -> Any:
     """Return what xarray or netCDF4 makes of the stored numbers ``value``, if it unpacks ``array``."""
     if is_read_by_xarray(array):
         attributes = array.encoding
@@ -418,31 +410,10 @@ def _as_unpacked(array: Any, value: Any) -> Any:
     if not packing or stored_dtype.kind not in "iuf":
         return value
     encoding = _unpacking(packing, stored_dtype, {}, is_packed=bool(packing.keys() - {"_Unsigned"}))
-    numbers = np.array([fill.number for fill in _fills({"": value}, encoding)], encoding.number_dtype)
+    numbers = np.array([fill.number for fill in fills_of({"": value}, encoding)], encoding.number_dtype)
     if library_of(array) == "netCDF4":
         return numbers * packing.get("scale_factor", 1) + packing.get("add_offset", 0)
     return replace(encoding, stored_dtype=numbers.dtype, dtype=array.dtype).decoded(numbers, "")
-
-
-def _default_fills_in_xarray(array: Any, dtype: np.dtype, elements: np.ndarray | None) -> list[Fill]:
-    """Return netCDF's default fill value, which xarray reads as data, unless it is known to be none of ``elements``."""
-    if dtype.kind not in "iuf" or not is_read_by_xarray(array):
-        return []
-    stored = array.encoding
-    is_netcdf = "original_shape" in stored or "chunks" not in stored  # Zarr has chunks
-    if not is_netcdf or any(name in stored or name in array.attrs for name in ("_FillValue", "_Unsigned")):
-        return []
-    stored_dtype = np.dtype(stored["dtype"])
-    if stored_dtype.name not in DEFAULT_FILLS or (stored_dtype.kind != "f" and "original_shape" not in stored):
-        return []
-    number = _as_unpacked(array, DEFAULT_FILLS[stored_dtype.name])
-    encoding = Encoding(dtype, dtype, dtype)
-    fills = [fill._replace(was_ignored=True) for fill in _fills({DEFAULT_FILL: number}, encoding)]
-    if elements is not None and not replace(encoding, fills=tuple(fills)).has_missing(elements):
-        return []
-    if stored_dtype.kind == "f":
-        return fills
-    return fills if may_have_default_fill(stored.get("source"), getattr(array, "name", None), stored_dtype) else []
 
 
 def _implied_fills(array: Any, dtype: np.dtype) -> list[Fill]:
@@ -519,7 +490,7 @@ def _float_dtype(integers: np.dtype) -> np.dtype:
     return _FLOAT32 if integers.itemsize <= 2 else _FLOAT64
 
 
-def _fills(marks: Mapping[str, Any], encoding: Encoding) -> list[Fill]:
+def fills_of(marks: Mapping[str, Any], encoding: Encoding) -> list[Fill]:
     """Return the fill values of the attributes ``marks`` that an element can have, each once."""
     attribute_by_number: dict[float, str] = {}
     for name, value in marks.items():

@@ -6,7 +6,6 @@ records of each. See "NetCDF-4 Format" in the NetCDF users' guide. The functions
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from typing import Any
 
@@ -131,17 +130,3 @@ def default_fill(dataset: Any) -> float | None:
     if may_be_data and not is_short(dataset):
         return None
     return fill
-
-
-def may_have_default_fill(path: object, name: object, dtype: np.dtype) -> bool:
-    """Whether the variable ``name`` of a file has a ``default_fill``. True if HDF5 finds no such one of ``dtype``."""
-    if not (isinstance(path, str) and isinstance(name, str) and os.path.isfile(path)):
-        return True
-    import h5py
-
-    # netCDF4 may hold the lock. Handles of the same HDF5 library must name the same locking.
-    for locking in (False, None, True):
-        with suppress(*_REFERENCE_ERRORS), h5py.File(path, "r", locking=locking) as file:
-            dataset = file.get(name)
-            return getattr(dataset, "dtype", None) != dtype or default_fill(dataset) is not None
-    return True

@@ -1,5 +1,6 @@
-"""Fill values that xarray does not apply mean the same through xarray as by name."""
+"""Fill values that xarray does not apply are missing by name. In a variable of xarray, they are refused."""
 
+import re
 from types import SimpleNamespace
 
 import dask.array as da
@@ -35,6 +36,33 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 def assert_read_as(v, expected):
     np.testing.assert_allclose(cqsa.attention(X, X, v, mask=OWN_KEY), expected, rtol=1e-6)
+
+
+def where_advice(error, array):
+    """Return ``array`` with the gaps that the refusal ``error`` advises."""
+    condition = re.search(r"array\.where\((.*?)\)[;,] ", str(error))[1]
+    return array.where(eval(condition, {"array": array}))
+
+
+def assert_has_gaps(v, expected):
+    """They are NaN. A variable of xarray is refused, until it is given either meaning as advised."""
+    if not isinstance(v, xr.DataArray):
+        assert_read_as(v, expected)
+        return
+    with pytest.raises(ArgumentError, match=r"may be data or a missing value.*array\.values") as refusal:
+        cqsa.attention(X, X, v)
+    assert_read_as(where_advice(refusal.value, v), expected)
+    assert_read_as(v.values, v.values)
+    deleted = re.search(r"del array\.attrs\['(\w+)'\]", str(refusal.value))
+    as_data = v.copy() if deleted else v.drop_encoding()
+    if deleted:
+        del as_data.attrs[deleted[1]]
+    assert_read_as(as_data, v.values)
+    assert_read_as_without_gap(v[:19])
+
+
+def assert_read_as_without_gap(v):
+    np.testing.assert_allclose(cqsa.attention(X, X[:19], v), cqsa.attention(X, X[:19], v.values), rtol=1e-6)
 
 
 def on_cluster(v):
@@ -73,29 +101,30 @@ def unpacked(packing):
 @pytest.mark.parametrize("dtype", ["i2", "f4"])
 def test_unwritten_records_are_missing(dtype, packing, opening):
     write_variable(dtype, COUNTS[:19], **packing)
-    assert_read_as(opening(), unpacked(packing))
+    assert_has_gaps(opening(), unpacked(packing))
 
 
+@pytest.mark.parametrize("dtype", ["i2", "f8"])
 @pytest.mark.parametrize("engine", ["netcdf4", "scipy"])
-def test_unwritten_records_of_a_classic_file_are_missing(engine):
-    write_variable("f8", COUNTS[:19], "NETCDF3_CLASSIC")
-    assert_read_as(xr.load_dataset("v.nc", engine=engine).v, EXPECTED)
+def test_unwritten_records_of_a_classic_file_are_missing(engine, dtype):
+    write_variable(dtype, COUNTS[:19], "NETCDF3_CLASSIC")
+    assert_has_gaps(xr.load_dataset("v.nc", engine=engine).v, EXPECTED)
 
 
-@pytest.mark.parametrize("opening", OPENINGS.values(), ids=OPENINGS)
-def test_a_saturated_pixel_is_data_if_the_variable_was_not_filled(opening):
+def test_a_saturated_pixel_is_data_if_the_variable_was_not_filled():
     saturated = np.where(IS_GAP, 65535, COUNTS)
     with h5netcdf.File("v.nc", "w") as file:
         file.dimensions = {"time": 20, "band": 2}
         file.create_variable("v", DIMS, "u2", data=saturated)
-    assert_read_as(opening(), saturated)
+    assert_read_as("v.nc:/v", saturated)
+    assert_has_gaps(xr.load_dataset("v.nc").v, EXPECTED)
 
 
 @pytest.mark.parametrize("opening", [*OPENINGS.values(), lambda: netCDF4.Dataset("v.nc")["v"]], ids=[*OPENINGS, "nc"])
 @pytest.mark.parametrize("packing", PACKINGS)
 def test_nodata_in_a_file_is_missing(packing, opening):
     write_variable("i2", np.where(IS_GAP, -99, COUNTS), nodata=-99, **packing)
-    assert_read_as(opening(), unpacked(packing))
+    assert_has_gaps(opening(), unpacked(packing))
 
 
 @pytest.mark.parametrize(("dtype", "number"), [("u1", 255), ("u2", 0), ("f4", -9999.9)])
@@ -106,9 +135,8 @@ def test_nodata_of_any_library_is_missing(dtype, number):
         file.create_dataset("v", data=band).attrs["nodata"] = number
         opened = zarr.create_array("v.zarr", data=band, attributes={"nodata": number})
         for v in (labelled, labelled.chunk(), file["v"], opened, "v.zarr"):
-            assert_read_as(v, EXPECTED)
-    patches = cqsa.patches(labelled, 1, axes=0)
-    assert_read_as(patches, EXPECTED)
+            assert_has_gaps(v, EXPECTED)
+        assert_read_as(cqsa.patches(file["v"], 1, axes=0), EXPECTED)
 
 
 @pytest.mark.parametrize("value", [None, np.nan, "none"])
@@ -124,17 +152,92 @@ def test_the_advice_for_a_mask_with_nodata_hides_its_gaps():
     np.testing.assert_allclose(cqsa.attention(X, X, X, mask=flags == 1), cqsa.attention(X, X[keep], X[keep]))
 
 
-def test_another_spelling_of_a_fill_value_is_missing_but_was_data_through_xarray():
+def test_another_spelling_of_a_fill_value_is_refused_through_xarray():
     write_variable("f4", np.where(IS_GAP, -99, COUNTS), MissingValue=np.float32(-99))
     v = xr.load_dataset("v.nc").v
-    assert_read_as(v, EXPECTED)
-    assert "were read as data" in misread_values(describe_argument(v, "v"), "v", Quirks.of_version("0.10.9"))
+    assert_has_gaps(v, EXPECTED)
+    with pytest.raises(ArgumentError, match="MissingValue"):
+        misread_values(describe_argument(v, "v"), "v", Quirks.of_version("0.10.9"))
 
 
-@pytest.mark.parametrize("attributes", [{}, {"nodata": -99}])
-def test_the_copy_for_a_cluster_keeps_the_gaps(attributes):
+@pytest.mark.parametrize("chunks", [None, {}])
+@pytest.mark.parametrize("attributes", [{}, {"nodata": -99}, {"valid_min": 0}])
+def test_the_copy_for_a_cluster_refuses_doubtful_numbers(attributes, chunks):
     write_variable("f4", np.where(IS_GAP, -99, COUNTS) if attributes else COUNTS[:19], **attributes)
-    np.testing.assert_allclose(on_cluster(xr.load_dataset("v.nc").v), EXPECTED)
+    with xr.open_dataset("v.nc", chunks=chunks) as file:
+        with pytest.raises(ArgumentError, match="may be data or a missing value") as refusal:
+            on_cluster(file.v)
+        np.testing.assert_allclose(on_cluster(where_advice(refusal.value, file.v)), EXPECTED)
+
+
+RANGES = {
+    "floats": ("f4", {"valid_range": [1.0, 99.0]}),
+    "upper": ("i4", {"valid_max": np.int32(99)}),
+    "ISTP": ("f8", {"VALIDMAX": 99.0}),
+    "packed": ("i2", {"valid_range": np.int16([1, 99]), **PACKINGS[1]}),
+    "reversed": ("i2", {"valid_range": np.int16([1, 99]), "scale_factor": -0.1}),
+    "unpacked limits": ("i2", {"valid_range": [0.1, 9.9], "scale_factor": 0.1}),
+}
+
+
+@pytest.mark.parametrize("opening", ["lazy", "loaded", "Dask"])
+@pytest.mark.parametrize(("dtype", "attributes"), RANGES.values(), ids=RANGES)
+def test_a_number_outside_the_range_is_refused_and_its_limits_are_data(dtype, attributes, opening):
+    counts = np.where(IS_GAP, 100, COUNTS)
+    counts[0] = 1, 99
+    write_variable(dtype, counts, **attributes)
+    values = np.where(IS_GAP, np.nan, counts) * attributes.get("scale_factor", 1) + attributes.get("add_offset", 0)
+    assert_has_gaps(OPENINGS[opening](), values)
+
+
+def test_only_nodata_counts_without_the_encoding_of_a_file():
+    write_variable("f4", COUNTS + 270, valid_range=[271.0, 370.0])
+    sst = xr.load_dataset("v.nc").v
+    with xr.set_options(keep_attrs=True):
+        anomaly = sst - sst.mean()
+        is_forest = (xr.DataArray(COUNTS, dims=DIMS, attrs={"nodata": 0}) > 50).astype("int16")
+    assert_read_as(anomaly, anomaly.values)
+    anomaly.encoding = {"dtype": "float32", "zlib": True}  # to write it
+    assert_read_as(anomaly, anomaly.values)
+    assert_read_as(xr.DataArray(np.full((20, 2), 65535, "u2")), np.full((20, 2), 65535))
+    with pytest.raises(ArgumentError, match="the number 0, which equals its attribute nodata"):
+        cqsa.attention(X, X, is_forest)
+
+
+@pytest.mark.parametrize("is_decoded", [True, False])
+def test_a_stated_fill_value_is_missing_beside_nodata_and_a_range(is_decoded):
+    marks = {"missing_value": np.int16(-99), "nodata": -99, "valid_min": np.int16(0)}
+    write_variable("i2", np.where(IS_GAP, -99, COUNTS), **marks)
+    assert_read_as(xr.load_dataset("v.nc", mask_and_scale=is_decoded).v, EXPECTED)
+
+
+def test_a_coordinate_keeps_the_labels_that_xarray_shows():
+    labels = np.arange(65516, 65536).astype("u2")
+    xr.DataArray(X, {"time": labels}, DIMS, "x").to_netcdf("x.nc")
+    cqsa.attention(xr.load_dataarray("x.nc"), X, X, out="out.nc")
+    np.testing.assert_array_equal(xr.load_dataset("out.nc", mask_and_scale=False).time, labels)
+
+
+@pytest.mark.parametrize("marker", ["_FillValue", "nodata"])
+def test_a_gain_beside_a_fill_value_is_refused(marker):
+    attributes = {"gain": 0.5, marker: 255}
+    counts = COUNTS.astype("u1")
+    opened = zarr.create_array("v.zarr", data=counts, attributes=attributes)
+    with h5py.File("v.h5", "w") as file:
+        file.create_dataset("v", data=counts).attrs.update(attributes)
+    inputs = ["v.h5:/v", "v.zarr", opened]
+    if marker == "nodata":
+        write_variable("u1", counts, **attributes)
+        inputs += [xr.load_dataset("v.nc").v, netCDF4.Dataset("v.nc")["v"]]
+    for v in inputs:
+        with pytest.raises(ArgumentError, match=r"gain = 0\.5"):
+            cqsa.attention(X, X, v)
+
+
+def test_a_gain_that_is_applied_neutral_or_alone_is_not_refused():
+    assert_read_as(xr.DataArray(COUNTS / 2, attrs={"gain": 0.5, "nodata": 255}), COUNTS / 2)
+    for attributes in ({"gain": 0.5}, {"nodata": 255, "gain": 1, "offset": 0, "scale": "1:24000"}):
+        assert_read_as(zarr.create_array({}, data=COUNTS, attributes=attributes), COUNTS)
 
 
 def test_the_packing_of_hdf_eos_is_refused_through_xarray_until_it_is_applied():
@@ -165,6 +268,26 @@ CALLS = {
 def test_each_call_refuses_zeros_that_may_be_data(call):
     with pytest.raises(ArgumentError, match="zeros may be data"):
         call(xr.DataArray(WITH_ZEROS, dims=DIMS, attrs={"_FillValue": 0}))
+
+
+USES = {
+    **CALLS,
+    "variable": lambda x: cqsa.attention(X, X, x.variable),
+    "durable": lambda x: cqsa.attention(X, X, x, out="out.h5", options=cqsa.Options(durable=True, restart=True)),
+    "ids": lambda x: cqsa.attention(X, X, X, mask=cqsa.segments(x[:, 0])),
+    "table": lambda x: cqsa.table(x[:, 0]),
+    "verify": lambda x: cqsa.verify(cqsa.attention(X, X, x.values), X, X, x, rows=20),
+}
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+def test_each_call_refuses_nodata_if_it_occurs(use, is_lazy):
+    array = xr.DataArray(np.where(IS_GAP, -99, COUNTS), dims=DIMS, attrs={"nodata": -99})
+    array = array.chunk(time=8) if is_lazy else array
+    with pytest.raises(ArgumentError, match="-99, which equals its attribute nodata"):
+        use(array)
+    use(array.where(array != -99, 1))
 
 
 @pytest.mark.parametrize("attribute", ["_FillValue", "missing_value", "nodata"])
@@ -199,5 +322,6 @@ def test_a_mask_whose_nodata_is_zero_has_no_doubtful_flags():
     keep = np.array([True, False, False, True] * 5)
     flags = xr.DataArray(keep.astype("u1"), name="flags", attrs={"nodata": 0})
     flags.to_netcdf("flags.nc")
-    for mask in (flags, "flags.nc:/flags"):
+    limited = xr.load_dataarray("flags.nc").assign_attrs(valid_min=1)
+    for mask in (flags, limited, "flags.nc:/flags"):
         np.testing.assert_allclose(cqsa.attention(X, X, X, mask=mask), cqsa.attention(X, X[keep], X[keep]))
