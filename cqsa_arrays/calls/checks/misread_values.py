@@ -79,7 +79,7 @@ def _refuse_guessed_gaps(request: Request, inputs: Inputs, record: PassesRecord 
 
 def _recorded_inputs(outputs: list[str]) -> dict[str, Any]:
     """Return the problems in the plans of the passes that have begun to write these ``outputs``, joined."""
-    problem = {}
+    problem: dict[str, Any] = {}
     for out in outputs:
         job = read_job_record(JobFolder(out))
         if job is None and out == outputs[-1]:  # such a file is an older result

@@ -44,7 +44,6 @@ from .times import NOT_A_TIME, check_shifted_times, may_be_xarray_time
 MISSING_TIME = "xarray's missing time"
 # The libraries that return the stored elements, whatever attributes say.
 STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
-_FILE_LIBRARIES = (*STORING_LIBRARIES, "netCDF4")
 _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
 _INT64 = np.dtype("int64")
@@ -302,13 +301,10 @@ def encoding_of(
         return Encoding(_BOOL, _BYTE, _BOOL)
     attributes = unapplied_attributes(dataset)
     implied_fills = _implied_fills(dataset, dtype)
-    no_data = no_data_of(dataset, dtype, argument)
-    if no_data and (library_of(dataset) in _FILE_LIBRARIES or is_read_by_xarray(array)):
+    no_data = {} if library_of(array) == "xarray" else no_data_of(dataset, dtype, argument)
+    if no_data and library_of(dataset) in (*STORING_LIBRARIES, "netCDF4"):
         refuse_gain(dataset, location, argument)
-    if library_of(array) == "xarray":
-        no_data = {}
-    is_packed = bool(attributes.keys() & set(CF_SCALING))
-    has_doubtful_zeros = (argument in VECTOR_INPUTS or is_packed) and has_zero_fill(array)
+    has_doubtful_zeros = has_zero_fill(array) and (argument in VECTOR_INPUTS or bool(attributes.keys() & CF_SCALING))
     if not attributes and not implied_fills and not no_data and not has_doubtful_zeros:
         return None
     marks = {name: value for name, value in attributes.items() if is_mark(name, value)}

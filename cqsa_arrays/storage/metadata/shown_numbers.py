@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ..base.scanning import flat_pieces
-from .conventions import CF_MISSING, FILLS, is_mark, is_read_by_xarray, library_of, normalize
+from .conventions import CF_MISSING, FILLS, is_mark, is_read_by_xarray, library_of, normalize, refuse_gain
 from .doubts import DEFAULT_FILL, Doubt
 from .encoding import Encoding, as_unpacked, encoding_of, fills_of, no_data_of
 from .netcdf import DEFAULT_FILLS
@@ -30,6 +30,8 @@ def input_encoding(array: Any, dtype: np.dtype, argument: str, elements: np.ndar
     marks = no_data_of(array, dtype, argument)
     limits = []
     if _has_encoding_of_file(array):
+        if marks:
+            refuse_gain(array, "an array", argument)
         marks |= _other_fills(array) | _default_fill(array)
         limits = _limits(array, argument)
     doubts = [Doubt(fill.attribute, fill.number) for fill in fills_of(marks, Encoding(dtype, dtype, dtype))] + limits
@@ -65,7 +67,8 @@ def _default_fill(array: Any) -> dict[str, Any]:
 
 def _limits(array: Any, argument: str) -> list[Doubt]:
     """Return the numbers outside its valid range. In a mask, a 0 hides its key, whether it is a gap or a flag."""
-    limits = xarray_limits(array)
+    largest = float(np.finfo(np.float32).max)  # an infinite limit has become the largest number of its type
+    limits = [limit for limit in xarray_limits(array) if abs(float(limit.value)) < largest]
     if argument.startswith("mask"):
-        limits = tuple(limit.including(0) for limit in limits)
+        limits = [limit.including(0) for limit in limits]
     return [Doubt(limit.attribute, float(limit.value), ">" if limit.is_upper else "<") for limit in limits]

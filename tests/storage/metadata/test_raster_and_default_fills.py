@@ -190,6 +190,12 @@ def test_a_number_outside_the_range_is_refused_and_its_limits_are_data(dtype, at
     assert_has_gaps(OPENINGS[opening](), values)
 
 
+def test_an_infinite_limit_includes_infinity():
+    write_variable("f4", np.where(IS_GAP, -np.inf, 0), valid_range=np.float32([-np.inf, 0]))
+    bias = xr.load_dataset("v.nc").v
+    np.testing.assert_allclose(cqsa.log_sum_exp(X, X[:2], bias=bias), cqsa.log_sum_exp(X, X[:2], bias=bias.values))
+
+
 def test_only_nodata_counts_without_the_encoding_of_a_file():
     write_variable("f4", COUNTS + 270, valid_range=[271.0, 370.0])
     sst = xr.load_dataset("v.nc").v
