@@ -220,10 +220,10 @@ def _check_trace(path: object, out: object, *, overwrite: bool) -> None:
 
 
 def check_depth(depth: object) -> None:
-    """Raise ArgumentError unless ``depth``, how inputs are compared, is "sampled" or "full"."""
-    if depth not in ("sampled", "full"):
-        remedy = "'full' compares all data of the inputs, and 'sampled' only some blocks."
-        raise ArgumentError("check_inputs", shown(depth), "'sampled' or 'full'", remedy)
+    """Raise ArgumentError unless ``depth`` is a way to compare inputs."""
+    if depth not in ("sampled", "full", "trust"):
+        remedy = "'full' compares all data of the inputs, and the others only some blocks."
+        raise ArgumentError("check_inputs", shown(depth), "'sampled', 'full' or 'trust'", remedy)
 
 
 def check_durable_inputs(inputs: Inputs) -> None:

@@ -112,12 +112,14 @@ class Options:
         raises JobStopped.
     restart : bool, default False
         Whether to discard an unfinished job that has the same output, and start over.
-    check_inputs : {"sampled", "full"}, default "sampled"
+    check_inputs : {"sampled", "full", "trust"}, default "sampled"
         How much of each input is hashed, so that `resume` and `verify` can detect a changed input. "sampled" hashes 64
         blocks of 16 tokens, spread over the input. It detects a change in these blocks or in the size of the file.
-        A durable job also hashes all the data if that takes about a second, or 3 % of the job and less than half of
-        ``max_time``; otherwise it refuses a new modification time. "full" always hashes all the data, and includes
-        coordinates. It detects every change, but reads all inputs one more time.
+        A durable job also hashes files in full if that is cheap, and otherwise refuses a new modification time. It
+        hashes all other inputs in full, once in each run. "full" always hashes all the data, and includes coordinates.
+        It detects every change, but reads all inputs one more time. With "trust", you vouch for the inputs of a durable
+        job: it compares only sizes, samples and any hash that it has, and records the new times of its files.
+        Elsewhere, "trust" means "sampled".
     trace : path, optional
         File in which to record a timeline of what each thread did. Open it with https://ui.perfetto.dev or
         chrome://tracing, or draw it with ``cqsa plot``. It replaces an earlier timeline of this library, but that of

@@ -136,7 +136,7 @@ READS = option(
 CHECK_INPUTS = option(
     OptionGroup.ADVANCED, "--check-inputs", values.DEPTH,
     "how much of each input is hashed to detect that it has changed: sampled (64 blocks of 16 tokens; a new job"
-    " hashes all if that is cheap) or full",
+    " hashes all if that is cheap), full, or trust (like sampled, but a job accepts files with new modification times)",
     default="sampled",
 )  # fmt: skip
 FOLLOW_LINKS = flag(

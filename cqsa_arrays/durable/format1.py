@@ -25,16 +25,14 @@ from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
-from ..storage.lookup.file_times import FileTime, restoring_command
 from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format
 from ..system.arithmetic import ceil_div
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.platforms import host
-from ..system.wording import Choice
 from .provenance.inputs import KnownInput, read_inputs
-from .provenance.watch import other_input_error
+from .provenance.watch import RESTART_OR_TRUST, other_input_error
 from .records.folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
 from .records.job_record import JobRecord, parse_job
 from .records.journal import Journal, PagedFile
@@ -307,15 +305,13 @@ def _check_inputs(ledger: Ledger, setup: Setup) -> None:
             place = str(now.get("path", "the array"))
             raise other_input_error(name, place, setup.out, different, of_file="dataset" in stored)
         begun_ns = stored.get("mtime_ns")
-        if begun_ns == now.get("mtime_ns"):
+        if begun_ns == now.get("mtime_ns") or setup.watch.trusts_user:
             continue
         # Another time at the same path means that the file was written. At another path, it may be a copy.
         if stored.get("path") == now.get("path") and isinstance(begun_ns, int):
-            begun = FileTime(str(now["path"]), 0, begun_ns)
             raise StorageError(
                 f"{name}: {now['path']} was written since the job of {setup.out} began, and its record has too few"
-                " samples to notice a change. Start over with ", Choice("restart", True, rare=True),
-                f". Or, if the data are the same, set the time back: {restoring_command([begun])}",
+                " samples to notice a change. ", RESTART_OR_TRUST,
             )  # fmt: skip
         copied.append(name)
     if copied:

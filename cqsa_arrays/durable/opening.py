@@ -151,7 +151,8 @@ def _migrate(setup: Setup, stop: Stop) -> None:
             return
         # Format 1 has recorded neither the instruction set nor today's hashes of the inputs.
         same_kind = (ledger.job.device == "cpu") == (setup.plan.device == "cpu")
-        inputs = {name: replace(known, full=None).record for name, known in setup.watch.known.items()}
+        unhashed = {name: replace(now, full=None, is_read_unchanged=None) for name, now in setup.watch.known.items()}
+        inputs = {name: known.record for name, known in unhashed.items()}
         job = replace(ledger.job, arithmetic=setup.plan.arithmetic if same_kind else "", inputs=inputs)
         _check_same(setup, job)
         if os.path.exists(ledger.output) or not was_finished(setup.out, job):
@@ -186,9 +187,10 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
     # Another process may link the output to its final name at any moment, or was killed after it had done so.
     setup.check_target(overwrite=job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job))
     _check_same(setup, job)
-    if setup.call is None:  # a call of several passes has compared the times for all
-        setup.watch.require_same_times(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
     paths = job.paths(setup.folder)
+    if setup.call is None:  # a call of several passes has compared the times for all
+        recorded_inputs = read_known_inputs(job.inputs, setup.out, job.request)
+        setup.watch.require_same_times(recorded_inputs, setup.name, paths.directory)
     plan = _plan_to_resume(setup, job)
     _warn_if_over_budget(plan)
     # ``_check_same`` has refused another device, unless the caller allows the job to move.
@@ -267,7 +269,7 @@ def _create_job(setup: Setup) -> None:
     _check_may_begin(setup)
     spec = setup.output
     require_output_space(setup.out, spec.outputs, spec.tables, spec.table_bytes)  # before the hashes, which take long
-    setup = setup.with_cheap_hashes()  # only the worker that begins the job reads the inputs for that
+    setup = setup.with_default_hashes()  # only the worker that begins the job reads the inputs for that
     folder = setup.folder
     job = _new_job_record(setup)
     paths = job.paths(folder)

@@ -158,11 +158,11 @@ class Setup:
             **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
         }
 
-    def with_cheap_hashes(self) -> Setup:
-        """Return the setup of a job that is about to begin, with full hashes of its inputs if these are cheap."""
+    def with_default_hashes(self) -> Setup:
+        """Return the setup of a job that is about to begin, with the full hashes that it takes by default."""
         if self.call:  # the call has decided that for all its passes
             return self
-        self.watch.add_cheap_hashes([self.plan], self.hash_limit_s)
+        self.watch.add_default_hashes([self.plan], self.hash_limit_s)
         described: Any = self.output.attributes["inputs"]
         inputs = {name: fields | self.watch.known[name].attributes for name, fields in described.items()}
         return replace(self, output=replace(self.output, attributes={**self.output.attributes, "inputs": inputs}))

@@ -1,4 +1,4 @@
-"""Say that a check is about to read an older result, which stays in place until ``overwrite`` has replaced it."""
+"""Warn that a check is about to read an older result, which stays in place until ``overwrite`` has replaced it."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ logger = logging.getLogger("cqsa_arrays")
 
 
 def note_unfinished_replacement(path: str) -> None:
-    """Log a remark if the file ``path`` exists, although a job that writes it is unfinished."""
+    """Warn if the file ``path`` exists, although a job that writes it is unfinished."""
     with suppress(CqsaError, OSError):  # a damaged job must not keep the file from being checked
         if not os.path.exists(path) or not is_unfinished(target_of(path)):
             return
         status = call_status(path)
         if not status.finished:
-            logger.info(
+            logger.warning(
                 "%s is an older result: the job that will replace it is unfinished (%.2f%% done). Finish that job, and"
                 " check again", path, 100 * status.share,
             )  # fmt: skip

@@ -102,9 +102,10 @@ def resume(
         JobStopped.
     progress : bool, optional
         Whether to show a progress bar. By default it appears after five seconds, on a terminal or in a notebook.
-    check_inputs : {"sampled", "full"}, default "sampled"
+    check_inputs : {"sampled", "full", "trust"}, default "sampled"
         How to check that the inputs are unchanged: by hashing a sample of blocks, or all the data. See `Options`. If
         the job has a hash of all the data, "sampled" compares it too for a file that was touched or replaced.
+        Without that hash, only "trust" accepts a file with another modification time.
     q, k, v, bias : str or DiskArray, optional
         The new location of an input that has moved, such as "file.h5:/q". By default each input is looked for first at
         its old location relative to ``out``, and then at the path that was originally given, relative to the working

@@ -197,6 +197,7 @@ def _watch(
     return InputWatch(
         inputs, known, locking=request.locking, interrupted=stop.check, progress=request.options.progress,
         began=job.began, derived=job.plan.problem.reduction.derived_names, trusts_times=trusts_times,
+        trusts_user=request.options.check_inputs == "trust", max_time_s=stop.max_time_s,
     )  # fmt: skip
 
 
@@ -215,7 +216,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None, share: Shar
         # The hashes were compared when this process joined the call.
         watch = _watch(job, job.inputs, request.arrays, stop, call_inputs, trusts_times=True)
         watch.require_same(call_inputs, call.out, trusts_memory=True)
-        watch.require_same_times(call_inputs, call.out)
+        watch.require_same_times(call_inputs, call.out, call.directory)
     else:
         watch = watch_of(job, job.inputs, request.arrays, share, stop)
     attributes = output_attributes(job, watch.known | call_inputs)

@@ -194,7 +194,8 @@ class _Worker:
         overwrite = paths[number] == self.record.out and (request.options.overwrite or self.record.overwrite)
         skip = self.record.request["options"].get("skip") is True
         options = replace(request.options, restart=False, trace=None, overwrite=overwrite, skip=skip)
-        if not self._has_full_check:  # the results of earlier passes have no full hashes to compare
+        # The results of earlier passes have no full hashes to compare.
+        if options.check_inputs == "full" and not self._has_full_check:
             options = replace(options, check_inputs="sampled")
         earlier_outputs = {}
         for earlier in range(number):
@@ -212,7 +213,8 @@ class _Worker:
         """Return ``request`` with the settings of the call: the plan of a pass must not depend on who begins it."""
         stored = self.record.request
         kept = {name: stored["options"][key] for key, name in JOB_OPTIONS.items()}
-        options = replace(request.options, **kept, check_inputs="full" if self._has_full_check else "sampled")
+        check_inputs = "full" if self._has_full_check else request.options.check_inputs
+        options = replace(request.options, **kept, check_inputs=check_inputs)
         return replace(request, memory=stored["memory"], options=options)
 
     def _run(self, request: Request, share: Share) -> Ended:
@@ -246,7 +248,7 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
         if not request.resumes and _make_room(passes, last, input_paths(inputs), stop):
             _require_space(passes, last)
             sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
-            watch.add_cheap_hashes([job.plan for job in passes], hash_limit_s(share, stop))
+            watch.add_default_hashes([job.plan for job in passes], hash_limit_s(share, stop))
             input_records = {name: known_input.record for name, known_input in watch.known.items()}
             key = secrets.token_hex(8)
             has_tables = bool(last.output.tables)
@@ -264,8 +266,8 @@ def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | N
                 raise damaged(record_path(out), "it is incomplete")
             recorded_inputs = read_known_inputs(record.inputs, out, record.request)
             watch.require_same(recorded_inputs, out)
-            watch.require_same_times(recorded_inputs, out)
             record.join(dict(last.request))
+            watch.require_same_times(recorded_inputs, out, record.directory)
             record = _with_present_times(record, known)
         return record, last
 

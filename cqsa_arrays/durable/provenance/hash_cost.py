@@ -1,4 +1,4 @@
-"""Decide whether a new job or output hashes its inputs in full without being asked.
+"""Decide whether a full hash of inputs is cheap enough for a new job or output to take it without being asked.
 
 The output records the hashes, and its bytes must not depend on the machine. So both times are estimated from bytes and
 operations, at fixed rates: no clock, calibration, budget or number of threads counts. The caller's time limit does,
@@ -38,7 +38,7 @@ def cheap_to_hash(
     known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan],
     max_time_s: float | None = None,
 ) -> list[str]:  # fmt: skip
-    """Return the names of the ``known`` inputs that a job of these ``plans`` hashes.
+    """Return the names of the ``known`` inputs that are cheap to hash for a job of these ``plans``.
 
     These are all that are stored, or none of them; and the small ones among the others.
     """

@@ -3,8 +3,8 @@
 Two inputs are the same if their layout, shape, type, file size and hashes agree; paths and times do not matter. The
 sampled hash (``storage.integrity.content``) is always recorded. It detects changes of the file size and of sampled
 blocks only. The full hash detects any change. It is recorded on request, and by a new job if that is cheap
-(``hash_cost``). Inode and times tell when to compute hashes again; only a job without a full hash relies on them
-(``job_inputs``). An input in parts has a size and hashes for each of them.
+(``hash_cost``) or if no file holds the values. Inode and times tell when to compute hashes again; only a job without a
+full hash relies on them (``job_inputs``). An input in parts has a size and hashes for each of them.
 """
 
 from __future__ import annotations
@@ -121,6 +121,7 @@ class KnownInput:
     that the record has marks for: the input belongs to a call that an earlier release began.
 
     A job without the full hash keeps the ``times`` of all files behind the input, also behind another library's array.
+    ``is_read_unchanged`` says whether these files hold all its values. It is None in outputs, and in jobs before 0.12.
 
     If the input is ``patches``, all other fields describe their array; see ``storage.boxes.records``.
     """
@@ -144,6 +145,7 @@ class KnownInput:
     quirks: Quirks = NO_QUIRKS
     automatic: bool = False
     times: tuple[FileTime, ...] = ()
+    is_read_unchanged: bool | None = None
 
     @property
     def has_full_check(self) -> bool:
@@ -200,7 +202,8 @@ class KnownInput:
     def record(self) -> dict[str, object]:
         """The fields that a job's record stores, for JSON and ``read_inputs``."""
         path = {} if self.path is None else {"path": self.path}
-        return self.attributes | path | self.time_fields
+        reading = {} if self.is_read_unchanged is None else {"read_unchanged": self.is_read_unchanged}
+        return self.attributes | path | reading | self.time_fields
 
     @property
     def time_fields(self) -> dict[str, object]:
@@ -523,6 +526,7 @@ class _InputFields(Fields):
             spread=self.text("spread", _HASH) if "spread" in stored and "parts" not in stored else None,
             patches=PatchGeometry.from_dict(stored["patches"]) if "patches" in stored else None,
             times=tuple(map(self._file_time, self.checked("times", (list,)))) if "times" in stored else (),
+            is_read_unchanged=self.flag("read_unchanged") if "read_unchanged" in stored else None,
             **places,
         )
 

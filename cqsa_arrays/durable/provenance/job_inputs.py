@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache
+from hashlib import sha256
 
 from ...engine import Inputs
 from ...storage import TokenSource
 from ...storage.arguments.changes import files_behind
+from ...storage.arguments.unchanged import flush_open_file, is_read_unchanged
 from ...storage.integrity.content import Check
 from ...storage.libraries.key_vectors import has_key_pieces
 from ...storage.lookup.file_times import FileTime, file_times, modified_files, sync_files
@@ -23,7 +27,10 @@ def describe_job_inputs(
     trusted: Mapping[str, KnownInput],
 ) -> dict[str, KnownInput]:  # fmt: skip
     """Like ``describe_inputs``, after syncing the files. A ``trusted`` record may spare the sample of its input."""
-    paths = {name: files_behind(source.innermost) for name, source in inputs.named.items()}
+    sources = {name: source.innermost for name, source in inputs.named.items()}
+    for source in sources.values():
+        flush_open_file(source)
+    paths = {name: files_behind(source) for name, source in sources.items()}
     sync_files({path for of_input in paths.values() for path in of_input})
     times_of = cache(file_times)
     times = {name: times_of(of_input) for name, of_input in paths.items()}
@@ -37,7 +44,10 @@ def describe_job_inputs(
         else:
             known[name] = record
     known |= describe_inputs(Inputs(**unknown), out, given=given, full=full, check=check)
-    return {name: replace(known[name], times=times[name]) for name in inputs.named}
+    return {
+        name: replace(known[name], times=times[name], is_read_unchanged=is_read_unchanged(source))
+        for name, source in sources.items()
+    }
 
 
 def untouched_vector(name: str, source: Source, record: KnownInput) -> KnownInput | None:
@@ -66,8 +76,17 @@ def untouched_vector(name: str, source: Source, record: KnownInput) -> KnownInpu
 
 
 def modified_since(before: KnownInput, now: KnownInput) -> list[FileTime]:
-    """Return the files of an input whose time is not that of the record ``before``, each with its recorded time."""
-    return modified_files(before.times or _times_in_hints(before, now), now.times)
+    """Return the files of an input whose times are not in the record ``before``, under whatever names."""
+    if before.is_read_unchanged is None:  # the job of an earlier release accepts a copy
+        return modified_files(before.times or _times_in_hints(before, now), now.times)
+    new_times = Counter(file.mtime_ns for file in now.times) - Counter(file.mtime_ns for file in before.times)
+    return [file for file in now.times if file.mtime_ns in new_times]
+
+
+def trusted_times_path(directory: str, name: str, now: KnownInput) -> str:
+    """Return the record in a job's ``directory`` whose existence says that the user trusts these times of an input."""
+    times = sorted(file.mtime_ns for file in now.times)
+    return os.path.join(directory, f"trusted-{sha256(f'{name} {times}'.encode()).hexdigest()[:16]}")
 
 
 def _times_in_hints(before: KnownInput, now: KnownInput) -> list[FileTime]:

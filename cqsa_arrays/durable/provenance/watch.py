@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 
@@ -15,12 +17,14 @@ from ...storage import Locking, dataset_in, is_cheaper_to_sample, place_of
 from ...storage.integrity.byte_samples import own_bytes
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
 from ...storage.lookup.file_state import Change, FileState, with_samples
-from ...storage.lookup.file_times import FileTime, file_times, folder_or_file, modified_files, restoring_command
+from ...storage.lookup.file_times import FileTime, file_times, folder_or_file, modified_files
 from ...storage.sources.source import Source
 from ...storage.zarr.store import ZARR_METADATA
+from ...system.disks import sync_directory
 from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.units import counted
 from ...system.wording import Call, Choice, Phrase
+from ..records.record_file import exists_now, write_record_once
 from .compared import note_compared, times_show_writes, was_compared
 from .hash_cost import cheap_to_hash
 from .hash_progress import hash_with_bar
@@ -34,7 +38,14 @@ from .inputs import (
     part_files,
     with_full_hashes,
 )
-from .job_inputs import modified_since
+from .job_inputs import modified_since, trusted_times_path
+
+logger = logging.getLogger("cqsa_arrays")
+
+RESTART_OR_TRUST = Phrase.of(
+    "Start over with ", Choice("restart", True, rare=True), ". Or, if the data are the same, continue with ",
+    Choice("check_inputs", "trust", rare=True), ".",
+)  # fmt: skip
 
 
 class InputWatch:
@@ -43,13 +54,14 @@ class InputWatch:
     A check usually reads only the state of each file. ``file_state`` has the rule for when hashes are computed again.
     ``interrupted`` is called during long reads, and may raise an error to stop. Hashes before the run show a bar as the
     ``progress`` of the call says, which ``began`` at that ``time.monotonic()``. The ``derived`` inputs are results of
-    earlier passes. A run that ``trusts_times`` compares a stored full hash only if a time has changed.
+    earlier passes. A run that ``trusts_times`` compares a stored full hash only if a time has changed. One that
+    ``trusts_user`` has ``check_inputs="trust"``. ``max_time_s`` is the time limit of the run.
     """
 
     def __init__(
         self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop,
         progress: bool | None = False, began: float | None = None, derived: Collection[str] = (),
-        trusts_times: bool = False,
+        trusts_times: bool = False, trusts_user: bool = False, max_time_s: float | None = None,
     ) -> None:  # fmt: skip
         self._inputs = inputs.named
         self._sources = {name: source.innermost for name, source in inputs.named.items()}
@@ -57,6 +69,8 @@ class InputWatch:
         self.locking = locking
         self._derived = derived
         self._trusts_times = trusts_times
+        self.trusts_user = trusts_user
+        self._warn_after_s = None if trusts_user else max_time_s
         self._interrupted = interrupted
         self._open_bar = partial(ShareBar, "hash inputs", progress, began=began, stays=False)
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
@@ -68,10 +82,12 @@ class InputWatch:
                 self._inodes[name] = record.hints.inode
                 self._states[name] = self._state(name, record.size or 0, record.hints)
 
-    def add_cheap_hashes(self, plans: Sequence[Plan], max_time_s: float | None) -> None:
-        """Hash the inputs in full, if that is cheap beside the ``plans`` of a new job and its first time limit."""
+    def add_default_hashes(self, plans: Sequence[Plan], max_time_s: float | None) -> None:
+        """Hash the inputs of a new job in full: files only if that is cheap beside its ``plans`` and its time limit."""
         unhashed = {name: known for name, known in self.known.items() if known.full is None}
-        names = cheap_to_hash(unhashed, self._inputs, plans, max_time_s)
+        names = [name for name in cheap_to_hash(unhashed, self._inputs, plans, max_time_s) if self._is_in_files(name)]
+        if not self.trusts_user:
+            names += [name for name in unhashed if not self._is_in_files(name)]
         for name, hashed in self._with_full_hashes(names).items():
             self.known[name] = replace(hashed, automatic=True)
             self._expect_parts(name)
@@ -133,25 +149,44 @@ class InputWatch:
         """False for an array in memory, a copy-on-write map, and a map or dataset that is open for writing."""
         return self.known[name].hints is not None and times_show_writes(self._sources[name])
 
-    def require_same_times(self, stored: Mapping[str, KnownInput], out: str) -> None:
-        """Raise StorageError if a file was modified since the job of ``out`` ``stored`` it without a full hash."""
-        unhashed = {name: before for name, before in stored.items() if before.full is None}
-        modified = {name: modified_since(before, self.known[name]) for name, before in unhashed.items()}
+    def _is_in_files(self, name: str) -> bool:
+        return self.known[name].is_read_unchanged is not False
+
+    def require_same_times(self, stored: Mapping[str, KnownInput], out: str, directory: str) -> None:
+        """Raise StorageError unless times vouch for each input that the job of ``out`` ``stored`` without a full hash.
+
+        A run that ``trusts_user`` records the new times in the job's ``directory`` instead. Raises OSError.
+        """
+        modified = {}
+        for name, before in stored.items():
+            if before.full is not None:
+                continue
+            now = self.known[name]
+            needs_hash = before.is_read_unchanged is False or (before.is_read_unchanged and not now.is_read_unchanged)
+            if needs_hash and not self._is_in_files(name) and not self.trusts_user:
+                raise _unhashed_error(name, out)
+            files = list(now.times) if needs_hash else modified_since(before, now)
+            record = trusted_times_path(directory, name, now)
+            if not files or exists_now(record):
+                continue
+            if not self.trusts_user:
+                modified[name] = files
+            elif self._is_in_files(name) or not needs_hash:
+                with suppress(FileNotFoundError):  # the job has ended
+                    write_record_once(record, {})
+                    sync_directory(directory)
         self._refuse_modified(modified, f"since the job of {out} began")
 
     def _refuse_modified(self, modified: Mapping[str, list[FileTime]], when: str) -> None:
-        """Raise StorageError if any input has ``modified`` files, which are given with their earlier times."""
+        """Raise StorageError if any input has ``modified`` files."""
         names = [name for name, files in modified.items() if files]
         if not names:
             return
         files = list(dict.fromkeys(file for name in names for file in modified[name]))
         others = f" and {counted(len(files) - 1, 'other file')}" if len(files) > 1 else ""
-        is_writable = any(self._sources[name].is_writable for name in names)
         raise StorageError(
             f"{', '.join(names)}: the modification time of {folder_or_file(files[0].path)}{others} has changed {when}."
-            " The job has recorded only samples, so its result could mix old and new data. Start over with ",
-            Choice("restart", True, rare=True), ". Or, if the data are the same, ",
-            "open the file read-only and " if is_writable else "", f"set the time back: {restoring_command(files)}",
+            " The job has recorded only samples, so its result could mix old and new data. ", RESTART_OR_TRUST,
         )  # fmt: skip
 
     def require_same_parts(self, stored: Mapping[str, KnownInput], out: str) -> None:
@@ -165,12 +200,28 @@ class InputWatch:
                     ". To compute these instead, start over with ", Choice("restart", True, rare=True), ".",
                 )  # fmt: skip
 
-    def _with_full_hashes(self, names: Iterable[str]) -> dict[str, KnownInput]:
+    def _with_full_hashes(self, names: Collection[str]) -> dict[str, KnownInput]:
+        hashed = self._hash([name for name in names if self._is_in_files(name)], self._interrupted)
+        others = [name for name in names if name not in hashed]
+        began = time.monotonic()
+
+        def check() -> None:  # it warns before the end of the hash, which a scheduler may not wait for
+            self._interrupted()
+            if self._warn_after_s is not None and time.monotonic() - began > self._warn_after_s:
+                self._warn_after_s = None
+                _warn_of_slow_hash(others)
+
+        if others:
+            hashed |= self._hash(others, check)
+            check()
+        return hashed
+
+    def _hash(self, names: Iterable[str], check: Check) -> dict[str, KnownInput]:
         known = {name: self.known[name] for name in names}
         if not known:
             return {}
         with closing(self._open_bar()) as bar:
-            return hash_with_bar(known, self._inputs, self._interrupted, bar)
+            return hash_with_bar(known, self._inputs, check, bar)
 
     def _expect_parts(self, name: str) -> None:
         files = part_files(self._sources[name])
@@ -335,6 +386,21 @@ def samples_only_error(out: str) -> ArgumentError:
     remedy = "Leave it out. A job records full hashes if it is begun with this option."
     sentence = f"a full check is not possible, because {out} records only sampled hashes of its inputs"
     return ArgumentError("check_inputs", "full", "sampled", remedy, sentence=sentence)
+
+
+def _unhashed_error(name: str, out: str) -> StorageError:
+    return StorageError(
+        f"{name}: the unfinished job of {out} has no hash of all its values, and it is not read unchanged from files."
+        " The result could mix old and new data. ", RESTART_OR_TRUST,
+    )  # fmt: skip
+
+
+def _warn_of_slow_hash(names: Iterable[str]) -> None:
+    logger.warning(
+        "%s: hashing takes longer than max_time, and each run hashes the inputs that are not read unchanged from files."
+        " If you will not change them, begin the job with Options(check_inputs='trust') and continue it in the same"
+        " way; a job that has begun needs restart=True for that", ", ".join(names),
+    )  # fmt: skip
 
 
 def _changed_error(name: str, path: str) -> StorageError:

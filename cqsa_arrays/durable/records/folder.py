@@ -42,7 +42,7 @@ FOLDER_FILE = re.compile(rf"job{_TEMPORARY}|{WORKER.pattern}{_TEMPORARY}|{CLAIM.
 LEFTOVER_FILE = re.compile(rf"job\.new-{NAME}|{WORKER.pattern}\.new-{NAME}|{CLAIM.pattern}|setup\.lock")
 JOB_FILE = re.compile(
     rf"(job|void|ended|output|findings|ordered|finished|dropped|(moved|version)-\d{{1,9}}|{CHECKPOINT.pattern}|{DONE.pattern}|{MERGED.pattern}){_TEMPORARY}"
-    rf"|table-{TABLE_NAME}{_TEMPORARY}"
+    rf"|(table-{TABLE_NAME}|trusted-{KEY}){_TEMPORARY}"
     rf"|{CLAIM.pattern}|{ATTEMPT}\.rows|{KEY}{STATES}|{NEW_STORE}|{REPLACED_STORE}|{LINKS}|chunk\.new-{NAME}"
 )
 # Names that jobs of format 1 created.

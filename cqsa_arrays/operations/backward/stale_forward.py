@@ -9,10 +9,11 @@ from ...durable import InputWatch, KnownInput
 from ...durable.provenance.compared import times_show_writes
 from ...durable.provenance.finished import written_time_ns
 from ...storage import Layout, describe_argument
+from ...storage.arguments.changes import files_behind
 from ...storage.arguments.places import files_read_by
 from ...storage.integrity.content import sample_blocks
 from ...storage.libraries.host import MappedInput
-from ...storage.lookup.file_times import file_times
+from ...storage.lookup.file_times import file_times, sync_files
 from ...storage.sources.inputs import Inputs
 from ...storage.sources.source import Source
 from ...system.errors import as_storage_error
@@ -53,6 +54,8 @@ def doubtful_inputs(
             without_hash.append(name)
     if without_hash:
         return without_hash
+    # A later call relies on this hash while the times stay, so the next write through a map must change them.
+    sync_files({path for name in to_hash for path in files_behind(inputs[name].innermost)})
     watch = InputWatch(inputs, to_hash, locking=request.locking, progress=request.options.progress)
     return watch.with_other_hashes(recorded)
 

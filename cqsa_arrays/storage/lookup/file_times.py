@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -11,8 +10,6 @@ from typing import NamedTuple
 from ...system.platforms import host
 from ..zarr.store import ZARR_METADATA, statuses_below
 
-# The command that restores times names at most this many files.
-MAX_FILES_RESTORED = 20
 _INODE_LIMIT = 2**64
 
 
@@ -42,7 +39,7 @@ def folder_or_file(path: str) -> str:
 
 
 def modified_files(before: Sequence[FileTime], now: Sequence[FileTime]) -> list[FileTime]:
-    """Return the files of ``now`` that had another time ``before``, each with that time.
+    """Return the files of ``now`` that had another time ``before``.
 
     A file is known by its path, or by its position and inode if it was moved. A copy is left out, although it may have
     the inode of another file that was deleted since.
@@ -53,26 +50,8 @@ def modified_files(before: Sequence[FileTime], now: Sequence[FileTime]) -> list[
     for position, file in enumerate(now):
         earlier = by_path.get(file.path) or by_inode.get((position, file.inode))
         if earlier is not None and earlier.mtime_ns != file.mtime_ns:
-            modified.append(file._replace(mtime_ns=earlier.mtime_ns))
+            modified.append(file)
     return modified
-
-
-def restoring_command(files: Sequence[FileTime]) -> str:
-    """Return a shell command that gives the first ``files`` these times.
-
-    >>> restoring_command([FileTime("my x.npy", 7, 1_500_000_000)])
-    "touch -d @1.500000000 'my x.npy'"
-    """
-    commands = []
-    for file in files[:MAX_FILES_RESTORED]:
-        seconds, nanoseconds = divmod(abs(file.mtime_ns), 10**9)
-        touch = f"touch -d @{'-' if file.mtime_ns < 0 else ''}{seconds}.{nanoseconds:09}"
-        path = folder_or_file(file.path)
-        if os.path.isdir(path):
-            commands.append(f"find -L {shlex.quote(path)} -exec {touch} {{}} +")
-        else:
-            commands.append(f"{touch} {shlex.quote(path)}")
-    return " && ".join(commands)
 
 
 def sync_files(paths: Iterable[str]) -> None:

@@ -1,7 +1,7 @@
 """Tell the unfinished files of killed calls from other files named ``OUT.part``, and remove only the former.
 
 A call ends its file with ``MARK``, and cuts that off once the result is complete. Jobs and copies open their files
-again, which a mark would hinder, so an attribute identifies these.
+again, which that would hinder. An attribute identifies these, and a job has the mark in place of its last elements.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ...system.disks import is_in_use, write_all
+from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
 from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
-from ...version import __version__
 from ..flat import flat_file
 from ..metadata.creator import is_own_creator
 
@@ -29,6 +29,8 @@ else:
 
 # It is shorter than the header of any format, which replaces a mark at the start of a file.
 MARK = b"cqsa: unfinished"
+# The mark of a job is looked for this far from the end. Attributes and coordinates may follow it.
+_TAIL_BYTES = 1 << 20
 _RESUMED_ATTRIBUTES = ("job", "conversion")
 # The first bytes of the record in which ``convert`` counts its blocks.
 _RECORD_START = b'{"format":'
@@ -60,17 +62,20 @@ def _is_leftover(part: str) -> bool:
         with open(part, "rb", opener=host.open_file) as file:
             start = file.read(len(MARK))
             size_bytes = file.seek(0, os.SEEK_END)
-            file.seek(max(size_bytes - len(MARK), 0))
-            if not start or MARK in (start, file.read()):
+            file.seek(max(size_bytes - _TAIL_BYTES, 0))
+            tail = file.read()
+            if not start or start == MARK or tail.endswith(MARK):
                 return True
         names = (*_RESUMED_ATTRIBUTES, "creator", "synthetic")
         attributes = (flat_file(part) or hdf5.read_structure(part, (), names)).attributes
     except OSError:
         return not os.path.lexists(part)  # its call may have ended meanwhile
-    # Earlier releases wrote no mark, and HDF5 drops it when ``make`` adds chunks.
-    creator = attributes.get("creator")
-    is_of_other_release = is_own_creator(creator) and creator != f"cqsa_arrays {__version__}"
-    return is_of_other_release or attributes.get("synthetic") is not None or not needs_mark(attributes)
+    if is_own_creator(attributes.get("creator")) and Quirks.of_output(attributes).is_before_0_11:
+        return True  # these releases wrote no mark
+    if attributes.get("job") is not None:
+        return MARK in tail
+    # HDF5 drops the mark when ``make`` adds chunks.
+    return attributes.get("synthetic") is not None or not needs_mark(attributes)
 
 
 def check_part(part: str, *, of_job: bool) -> None:

@@ -232,7 +232,7 @@ def test_everything_cannot_be_checked_where_only_samples_are_known(only_samples,
 def test_calls_refuse_an_unknown_value_of_check_inputs(begun, call) -> None:
     if call is cqsa.verify:
         goes_on(begun)
-    with pytest.raises(cqsa.ArgumentError, match=r"^check_inputs: found 'all'; expected 'sampled' or 'full'"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^check_inputs: found 'all'; expected 'sampled', 'full' or 'trust'"):
         call("out.h5", check_inputs="all")
     with pytest.raises(cqsa.ArgumentError, match=r"^check_inputs: found 'all'"):
         cqsa.attention(*(f"qkv.h5:/{n}" for n in "qkv"), out="b.h5", options=cqsa.Options(check_inputs="all"))

@@ -88,7 +88,7 @@ def test_a_resumed_call_needs_no_room_for_what_it_has_reserved(disk):
 
 
 def test_a_job_is_refused_before_it_hashes_its_inputs(disk, monkeypatch):
-    monkeypatch.setattr(InputWatch, "add_cheap_hashes", lambda *arguments: pytest.fail("the inputs were hashed"))
+    monkeypatch.setattr(InputWatch, "add_default_hashes", lambda *arguments: pytest.fail("the inputs were hashed"))
     disk.free_bytes["small"] = 1000
     with pytest.raises(cqsa.StorageError, match="cannot be allocated"):
         cqsa.attention(X, X, X, out="small/out.h5", options=cqsa.Options(durable=True), **CALL)
