@@ -19,6 +19,7 @@ from support.cases.edited_inputs import (
     unsampled_token,
     values,
 )
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.provenance import inputs
@@ -180,6 +181,18 @@ def test_only_newer_files_are_hashed_and_each_only_once(monkeypatch, caplog):
     backward(x.argument)
     assert len(hashed) == 1
     assert not caplog.messages
+
+
+@needs_posix("syncing a file that is open for reading")
+def test_an_input_is_synced_before_it_is_compared_so_that_a_later_write_through_a_map_shows(monkeypatch):
+    x = in_npy(values())
+    forward(x.argument)
+    make_newer(x.file)
+    synced = []
+    fsync = os.fsync
+    monkeypatch.setattr(os, "fsync", lambda file: synced.append(os.fstat(file).st_ino) or fsync(file))
+    backward(x.argument)
+    assert os.stat(x.file).st_ino in synced
 
 
 def test_inputs_that_are_read_in_a_wider_type_keep_their_hash(caplog):

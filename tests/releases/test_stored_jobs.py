@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import sqlite3
-import subprocess
 import zlib
 from contextlib import closing
 from itertools import count
@@ -232,7 +231,7 @@ def test_a_commit_that_is_made_while_the_migration_waits_is_kept(unpack, monkeyp
 
 
 @needs_posix("jobs of format 1 that began on it")
-def test_an_input_that_was_written_in_its_place_is_refused_until_its_time_is_set_back(unpack):
+def test_an_input_that_was_written_in_its_place_is_refused_until_it_is_trusted(unpack):
     unpack(FORMAT_1, "cqs-1")
     old_path = require_job(JobFolder("out.h5")).inputs["q"]["path"]
     with closing(sqlite3.connect("out.h5.job/ledger.sqlite", isolation_level=None)) as ledger:
@@ -241,10 +240,9 @@ def test_an_input_that_was_written_in_its_place_is_refused_until_its_time_is_set
         checksum = zlib.crc32(f"job\0{text}".encode())
         ledger.execute("UPDATE facts SET value = ?, checksum = ? WHERE name = 'job'", (text, checksum))
     os.utime("qkv.h5", (1, 1))
-    with pytest.raises(cqsa.StorageError, match="was written since") as refusal:
+    with pytest.raises(cqsa.StorageError, match=r"was written since.*check_inputs='trust'"):
         cqsa.resume("out.h5")
-    subprocess.run(str(refusal.value).rpartition(": ")[2], shell=True, check=True)
-    cqsa.resume("out.h5")
+    cqsa.resume("out.h5", check_inputs="trust")
     assert_finished()
 
 

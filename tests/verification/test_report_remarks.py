@@ -138,6 +138,14 @@ def test_an_older_result_is_checked_with_a_remark(begin, command):
     assert command(lines[0]).err == ""
 
 
+def test_that_remark_is_a_warning(command, caplog):
+    command(ATTEND)
+    command(f"{ATTEND} --causal --overwrite --prepare")
+    caplog.clear()
+    assert cqsa.verify("out.h5", rows=4).passed
+    assert [record.levelname for record in caplog.records if "is an older result" in record.message] == ["WARNING"]
+
+
 # The keywords of a call, those of its check, and what the refusal says that the call has lacked.
 UNUSED = [
     ({}, {"mask": cqsa.causal()}, "no mask,"),

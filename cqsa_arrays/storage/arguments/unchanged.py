@@ -23,8 +23,8 @@ from .places import is_netcdf_variable, places_behind
 
 # The functions and locks with which Dask reads, slices, transposes, rechunks and joins arrays.
 _DASK_READERS = frozenset((
-    "getter", "getter_inline", "getter_nofancy", "getitem", "transpose", "concatenate3", "_execute_subgraph",
-    "to_container", "SerializableLock",
+    "getter", "getter_inline", "getter_nofancy", "getitem", "transpose", "concatenate3", "concatenate_shaped",
+    "_execute_subgraph", "to_container", "SerializableLock",
 ))  # fmt: skip
 
 

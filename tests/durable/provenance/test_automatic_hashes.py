@@ -55,6 +55,7 @@ def test_an_edit_is_refused_until_it_is_undone(store, caplog):
     x = store(values())
     call = partial(attend, x.argument)
     stop_early(call)
+    caplog.clear()  # the hash of an array in memory takes longer than that run's limit
     x.edit(TOKEN, 1000)
     with pytest.raises(cqsa.StorageError, match=REFUSAL):
         call(options())
@@ -220,9 +221,9 @@ def test_a_full_check_may_use_the_hashes(call):
 
 
 @pytest.mark.parametrize(("limit_bytes", "expected"), [(1000, {"k", "v"}), (4000, {"q", "k", "v"})])
-def test_an_array_that_is_computed_is_hashed_only_if_it_is_small(monkeypatch, limit_bytes, expected):
+def test_a_file_behind_dask_is_hashed_only_if_it_is_small(monkeypatch, limit_bytes, expected):
     monkeypatch.setattr("cqsa_arrays.durable.provenance.hash_cost.MAX_COMPUTED_BYTES", limit_bytes)
-    lazy = dask.array.from_array(values((100, 4))) + 1
+    lazy = dask.array.from_zarr(in_zarr(values((100, 4))).argument)
     cqsa.attention(lazy, values(), values(), out="out.h5", options=options())
     assert {name for name, record in recorded_inputs().items() if "full" in record} == expected
 

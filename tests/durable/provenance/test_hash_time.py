@@ -43,7 +43,7 @@ def estimate(monkeypatch, hashing_s):
 @pytest.mark.parametrize(("max_time", "is_hashed"), [(None, True), (2001, True), (2000, False)])
 def test_a_long_hash_must_take_less_than_half_of_the_limit(call, max_time, is_hashed, monkeypatch, hashed):
     estimate(monkeypatch, 1000)
-    call(values((100, 4)), options(max_time=max_time))
+    call(in_npy(values((100, 4))).argument, options(max_time=max_time))
     assert bool(hashed) == is_hashed
 
 

@@ -2,10 +2,10 @@
 
 import os
 import shutil
-import subprocess
 from functools import partial
 
 import h5py
+import netCDF4
 import numpy as np
 import pandas as pd
 import pytest
@@ -28,15 +28,18 @@ from support.cases.edited_inputs import (
     unsampled_token,
     values,
 )
+from support.command_line import run_without_trial
+from support.ray_stand_in import Ray
 from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
+from cqsa_arrays import distributed
 from cqsa_arrays.durable import InputWatch
 from cqsa_arrays.storage.lookup.file_times import FileTime, modified_files
 
 pytestmark = pytest.mark.usefixtures("here")
 TOKEN = unsampled_token()
-REFUSAL = r"the modification time of .* has changed .*restart=True.*touch -d"
+REFUSAL = r"the modification time of .* has changed .*restart=True.*check_inputs='trust'"
 
 
 @pytest.fixture(autouse=True)
@@ -63,39 +66,97 @@ def test_an_edit_is_refused_on_every_route_until_the_job_starts_over(store):
     assert_is_attention_of(edited, attend(x.argument, options(restart=True)))
 
 
-@needs_posix("touch")
 @pytest.mark.parametrize(("call", "store"), [(attend, in_npy), (attend, in_parts), (backward, in_zarr)])
-def test_the_advised_command_lets_the_same_data_through(call, store, caplog, hashed):
+def test_trust_lets_the_same_data_through_and_records_their_times(call, store, caplog, hashed):
     x = store(values())
     stop_early(partial(call, x.argument))
     os.chmod(x.file, 0o700)  # moves only the change time
     stop_early(partial(call, x.argument))
     make_newer(x.file)
-    with pytest.raises(cqsa.StorageError, match=REFUSAL) as refusal:
-        cqsa.resume("out.h5")
-    subprocess.run(str(refusal.value).partition("set the time back: ")[2], shell=True, check=True)
-    cqsa.resume("out.h5")
+    for _ in range(2):
+        with pytest.raises(cqsa.StorageError, match=REFUSAL):
+            cqsa.resume("out.h5")
+        for mode in ("trust", "sampled"):
+            with pytest.raises(cqsa.JobStopped):
+                call(x.argument, options(max_time=0, check_inputs=mode))
+        make_newer(x.file)
+    cqsa.resume("out.h5", check_inputs="trust")
+    assert not [name for name in os.listdir() if name.startswith("out.h5.")]
     assert cqsa.verify("out.h5").passed
     assert not caplog.messages
     assert not hashed
 
 
-def test_a_copy_passes_on_its_samples_but_the_moved_file_does_not():
+@pytest.mark.parametrize("call", [attend, backward])
+def test_a_copy_passes_only_with_the_time_of_the_original(call):
     x = in_npy(values())
-    stop_early(partial(attend, x.argument))
-    shutil.copy("x.npy", "copy.npy")
-    make_newer("copy.npy")
+    stop_early(partial(call, x.argument))
+    shutil.copy2("x.npy", "same.npy")
+    corrected = in_npy(values(), "corrected.npy")
+    corrected.edit(TOKEN, 1000)
     x.edit(TOKEN, 1000)
     os.rename("x.npy", "moved.npy")
+    for path in ("corrected.npy", "moved.npy"):
+        with pytest.raises(cqsa.StorageError, match=REFUSAL):
+            call(path, options())
+    call("same.npy", options())
+    assert cqsa.verify("out.h5", **dict.fromkeys("qkv", "same.npy"), inputs=gradient_in("same.npy", call)).passed
+
+
+def gradient_in(path, call):
+    return {"grad_output": path} if call is backward else None
+
+
+def test_trust_still_compares_the_samples():
+    x = in_npy(values())
+    stop_early(partial(attend, x.argument))
+    x.edit(0, 1000)
+    with pytest.raises(cqsa.StorageError, match="sampled values"):
+        attend(x.argument, options(check_inputs="trust"))
+
+
+@pytest.mark.parametrize("line", ["resume out.h5 --max-time 0", "lane out.h5", "{begin}"])
+@pytest.mark.parametrize("operation", ["attend --v x.npy", "column-sums"])
+def test_the_commands_take_trust(operation, line, capsys):
+    def command(text):
+        return run_without_trial(capsys, *text.split())
+
+    in_npy(values())
+    begin = f"{operation} --q x.npy --k x.npy -o out.h5 --device cpu --lanes 2 --prepare"
+    command(begin)
+    make_newer("x.npy")
+    line = line.format(begin=begin)
+    assert "--check-inputs trust" in command(line).err
+    assert command(f"{line} --check-inputs trust").code in (0, 3)
+    assert command("resume out.h5").code == 0
+
+
+def test_a_cluster_takes_trust():
+    in_npy(values())
+    stop_early(partial(attend, "x.npy"), lanes=2)
+    make_newer("x.npy")
+    on_cluster = partial(distributed.attend, Ray(), *["x.npy"] * 3, out="out.h5", memory="1GiB", device="cpu")
     with pytest.raises(cqsa.StorageError, match=REFUSAL):
-        cqsa.resume("out.h5", **dict.fromkeys("qkv", "moved.npy"))
-    assert_is_attention_of(values(), cqsa.resume("out.h5", **dict.fromkeys("qkv", "copy.npy")))
+        on_cluster()
+    assert_is_attention_of(values(), on_cluster(options=cqsa.Options(check_inputs="trust")))
+
+
+@pytest.mark.parametrize("open_file", [partial(h5py.File, mode="r+"), partial(netCDF4.Dataset, mode="a")])
+def test_an_edit_that_a_library_holds_back_is_refused(open_file):
+    xr.Dataset({"x": (("time", "band"), values())}).to_netcdf("x.nc", encoding={"x": {"zlib": True}})
+    with open_file("x.nc") as file:
+        x = file["x"]
+        stop_early(partial(attend, x))
+        stop_early(partial(attend, x))
+        x[TOKEN] = 1000
+        with pytest.raises(cqsa.StorageError, match="restart=True"):
+            attend(x, options())
 
 
 def test_a_copy_may_have_the_inode_of_another_part():
     before = [FileTime("a/0.npy", 7, 100), FileTime("a/1.npy", 8, 200)]
     assert not modified_files(before, [FileTime("b/0.npy", 9, 300), FileTime("b/1.npy", 7, 400)])
-    assert modified_files(before, [FileTime("b/0.npy", 7, 100), FileTime("b/1.npy", 8, 400)]) == [("b/1.npy", 8, 200)]
+    assert modified_files(before, [FileTime("b/0.npy", 7, 100), FileTime("b/1.npy", 8, 400)]) == [("b/1.npy", 8, 400)]
 
 
 @pytest.mark.parametrize(

@@ -70,6 +70,24 @@ def test_the_file_of_a_job_whose_folder_is_gone_is_removed(out):
     assert os.listdir() == [out]
 
 
+@pytest.mark.parametrize("out", OUTPUTS[:-1])
+def test_the_finished_result_of_a_job_stays(out):
+    assert_computes(out, durable=True)
+    content = Path(out).read_bytes()
+    os.rename(out, f"{out}.part")
+    with pytest.raises(cqsa.ArgumentError, match="a complete result"):
+        assert_computes(out)
+    assert_computes(out, durable=True)
+    assert Path(f"{out}.part").read_bytes() == content
+
+
+def test_a_result_of_a_release_that_marks_its_unfinished_files_stays():
+    with h5py.File("out.h5.part", "w") as file:
+        file.attrs["creator"] = "cqsa_arrays 0.11.0"
+    with pytest.raises(cqsa.ArgumentError, match="a complete result"):
+        assert_computes("out.h5")
+
+
 def test_the_file_of_an_earlier_release_is_removed():
     with h5py.File("out.h5.part", "w") as file:
         file.attrs["creator"] = "cqsa_arrays 0.10.9"
