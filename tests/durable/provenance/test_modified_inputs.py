@@ -149,7 +149,7 @@ def test_an_edit_that_a_library_holds_back_is_refused(open_file):
         stop_early(partial(attend, x))
         stop_early(partial(attend, x))
         x[TOKEN] = 1000
-        with pytest.raises(cqsa.StorageError, match="restart=True"):
+        with pytest.raises(cqsa.StorageError, match=REFUSAL):
             attend(x, options())
 
 
