@@ -115,7 +115,8 @@ def xarray_wrapped(array: Any) -> Any:
 
 def _xarray_layers(array: Any) -> Iterator[Any]:
     """Yield the wrappers around the elements of a lazy DataArray or Variable, the outermost first. Opens no file."""
-    layer = xarray_contents(array)
+    is_in_dask_graph = type(array).__name__ == "ImplicitToExplicitIndexingAdapter"
+    layer = array if is_in_dask_graph else xarray_contents(array)
     while type(layer).__module__.startswith("xarray."):
         yield layer
         layer = getattr(layer, "array", None)

@@ -106,12 +106,13 @@ def verify(
         the dtype, plus the error that rounding large scores causes in any computation of that precision.
     locking : bool, optional
         Whether to lock HDF5 files, as for `open`. By default the inputs are opened as in the original call.
-    check_inputs : {"sampled", "full"}, default "sampled"
+    check_inputs : {"sampled", "full", "trust"}, default "sampled"
         How to check that the input files are unchanged. "sampled" detects a change in the size of a file or in a sample
         of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`), and
         also the coordinates that the output has copied, if that call had "full" too. If the rows fail, stored hashes
         are compared in any case, and the report first names any input that differs or is newer than the output.
         If they pass, the inputs that are newer than the output are hashed, and a difference raises StorageError.
+        Here "trust" means "sampled".
     q, k, v, bias : str or DiskArray, optional
         For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
         looked for first at its old location relative to the output, and then at the path that was originally given.

@@ -91,6 +91,7 @@ OTHERS = {
     "loaded": lambda: opened(chunks=None).load(),
     "edited xarray": lambda: edited(opened(chunks=None)),
     "indices in xarray": lambda: opened(chunks=None)[[1, 2, 5]],
+    "indices before Dask": lambda: opened(chunks=None)[[1, 2, 5]].chunk(),
     "expression": lambda: stored().clip(0, 1),
     "function": lambda: stored().map_blocks(np.abs, name="getitem"),
     "edited Dask": lambda: edited(stored()),
