@@ -19,9 +19,13 @@ def note_unfinished_replacement(path: str) -> None:
     with suppress(CqsaError, OSError):  # a damaged job must not keep the file from being checked
         if not os.path.exists(path) or not is_unfinished(target_of(path)):
             return
-        status = call_status(path)
-        if not status.finished:
-            logger.warning(
-                "%s is an older result: the job that will replace it is unfinished (%.2f%% done). Finish that job, and"
-                " check again", path, 100 * status.share,
-            )  # fmt: skip
+        progress = ""
+        with suppress(CqsaError, OSError):  # nor must it hide the warning
+            status = call_status(path)
+            if status.finished:
+                return
+            progress = f" ({100 * status.share:.2f}% done)"
+        logger.warning(
+            "%s is an older result: the job that will replace it is unfinished%s. Finish that job, and check again",
+            path, progress,
+        )  # fmt: skip
