@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -12,7 +13,10 @@ from ..durable.records.call_record import pass_path
 from ..kernels.cuda.failures import warn_of_substitute
 from ..planner.protocols import Fusing, StateOutputs
 from ..planner.reduction import Reduction
+from ..scoring.masking.condition import Condition, GivenArray
 from ..storage.base.output_names import PASSES_SUFFIX
+from ..storage.grids.patches import cells_of
+from ..storage.libraries.changing_rows import refuse_changing_inputs
 from ..storage.writing.cache_space import clear_caches
 from ..storage.writing.target_sink import writer_bytes
 from ..system.errors import BudgetError, CqsaError, GpuKernelError
@@ -48,6 +52,16 @@ def check_call(
         if passes:
             return passes
     return _check_passes(request, stack, folder, compares_devices)
+
+
+def _given_arrays(request: Request) -> Iterator[tuple[str, Any]]:
+    """Yield the role and the array of each input and of each array in the mask. Patches give their grid."""
+    for argument in request.arguments.values():
+        yield argument.role, cells_of(argument.given)
+    if isinstance(request.mask, Condition):
+        yield from (("mask", part.array) for part in request.mask.arrays if isinstance(part, GivenArray))
+    else:
+        yield "mask", cells_of(request.mask)
 
 
 def _may_fuse(request: Request) -> bool:
@@ -98,6 +112,8 @@ def _check_passes(
 
     ``check_call`` explains ``folder`` and ``compares_devices``.
     """
+    if "dask" in sys.modules:
+        refuse_changing_inputs(_given_arrays(request))
     reductions = reductions_of(request.reduction, request)
     passes: list[Pass] = []
     earlier = _EarlierResults()  # stands in for the results of earlier passes, which have not run

@@ -30,6 +30,7 @@ from ..storage import DiskArray, Output, TokenSource, as_array, describe_argumen
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
 from ..storage.libraries.dask_arrays import loaded
+from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.libraries.sliced import NETCDF_LOCK, LazyArray, element_type, read_slice
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
@@ -45,6 +46,7 @@ from .sources import exact_sources
 NO_LIMIT = 1 << 60
 
 
+@watching_recomputation()  # so that its Dask arrays are examined once
 def verify_result(
     result: Any, asked: Request, rows: RowChoice, *, seed: int | None = None, tolerance: float | None = None,
     progress: bool | None = False,

@@ -5,117 +5,165 @@ Inputs are computed apart and in slices. The keys and the values of such a table
 
 from __future__ import annotations
 
+import gc
 import logging
-import re
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from types import CodeType, FunctionType, MethodType
+import math
+from collections.abc import Iterable, Sequence
+from types import FunctionType
 from typing import Any
+from weakref import WeakValueDictionary
 
+import ml_dtypes
 import numpy as np
 
 from ...system.errors import ArgumentError
 from ...system.library_internals import dask_has_unordered_shuffle, dask_has_used_generator, dask_task_parts
+from ..base.dtypes import SUPPORTED
+from ..metadata.conventions import library_of
 from .dask_arrays import computed, dask_array_in
-from .recomputation import kept_results_of
+from .recomputation import kept_results_of, within_spare_memory
 from .wrappers import without_unit
 
 logger = logging.getLogger("cqsa_arrays")
 
-# A function that uses such a name may draw random numbers.
-_DRAWING_NAME = re.compile(r"random|rng|^(rand|randint|randn|rvs|sample|shuffle)$", re.IGNORECASE)
-# Their functions draw only from a seed or a generator that the task holds.
-_SEEDED_LIBRARIES = frozenset(("cqsa_arrays", "dask", "distributed", "numpy", "pandas", "xarray"))
+SAMPLE_ELEMENTS = 1 << 16
+# Any function from elsewhere counts as the user's.
+_KNOWN_LIBRARIES = frozenset((
+    "_operator", "builtins", "cqsa_arrays", "cytoolz", "dask", "distributed", "functools", "numpy", "operator",
+    "pandas", "toolz", "xarray",
+))  # fmt: skip
+_RANDOM_MODULES = ("dask.bag.random", "numpy.random")
 _SHUFFLE = "a shuffle of Dask, as after merge, groupby or sort_values, which orders the rows anew in each compute"
-_DRAWS = "random draws, which Dask makes anew in each compute"
+_DRAWS = "random draws, or another function whose results differ from one compute to the next"
+# Each call examines its inputs anew. Reads outside a call, such as of single rows of patches, rely on this record.
+_PASSED: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
 
 def refuse_changing_rows(array: Any, argument: str) -> None:
-    """Raise ArgumentError if ``array`` is or wraps a Dask array that is known to give other values each time."""
-    lazy = dask_array_in(array)
-    if lazy is None:
-        return
-    kept = kept_results_of(lazy)
-    if kept is not None and kept.is_repeatable:
-        return
-    cause = _cause_of_change(lazy)
-    if cause is not None:
-        example = "table.persist().to_dask_array(lengths=True)" if cause == _SHUFFLE else "table = table.persist()"
-        sentence = f"it comes from {cause}, so its slices would not fit each other, or the other inputs"
-        remedy = f"Store the common table, or persist it, before you take its columns: {example}."
-        raise ArgumentError(argument, f"an array from {cause}", "the same values each time", remedy, sentence=sentence)
-    if kept is not None:
-        kept.is_repeatable = True
+    """Raise ArgumentError if ``array`` is or wraps a Dask array that is found to give other values each time."""
+    if dask_array_in(array) is not None:
+        refuse_changing_inputs([(argument, array)])
 
 
-def _cause_of_change(lazy: Any) -> str | None:
+def refuse_changing_inputs(inputs: Iterable[tuple[str, Any]]) -> None:
+    """Do that for several arrays, each with its argument. Their samples are computed together, and once in a call."""
+    new: dict[int, tuple[str, Any]] = {}
+    for argument, array in inputs:
+        lazy = dask_array_in(array)
+        if lazy is not None and not _has_passed(lazy):
+            new.setdefault(id(lazy), (argument, lazy))
     try:
-        if dask_has_unordered_shuffle(lazy):
-            return _SHUFFLE
-        parts = list(dask_task_parts(lazy))
-        if dask_has_used_generator(parts) or (_may_draw(parts) and not _repeats(lazy)):
-            return _DRAWS
+        sampled = [(argument, _sample(lazy)) for argument, lazy in new.values() if _needs_sample(lazy, argument)]
+        if sampled:
+            _compare_two_computes(sampled)
+    except ArgumentError:
+        raise
     except Exception:  # a graph may hold layers of any library; and if a task fails, its read reports that
         logger.debug("the graph of a Dask array cannot be examined", exc_info=True)
-    return None
+        if len(new) > 1:  # each is examined alone when it is opened
+            return
+    for _, lazy in new.values():
+        _PASSED[lazy.name] = lazy
+        kept = kept_results_of(lazy)
+        if kept is not None:
+            kept.is_repeatable = True
 
 
-def _may_draw(parts: Iterable[Any]) -> bool:
-    """Whether these functions and constants of tasks mention random numbers. A seed may still make them repeat."""
+def _has_passed(lazy: Any) -> bool:
+    kept = kept_results_of(lazy)
+    return _PASSED.get(lazy.name) is lazy if kept is None else kept.is_repeatable
+
+
+def _needs_sample(lazy: Any, argument: str) -> bool:
+    """Whether only its values can tell if ``lazy`` changes. Raises ArgumentError if its graph shows that it does."""
+    parts = list(dask_task_parts(lazy))
+    if dask_has_unordered_shuffle(lazy) or "partd" in map(_package_of, parts):  # a bag shuffles through partd
+        raise _refusal(argument, _SHUFFLE)
+    if dask_has_used_generator(parts):
+        raise _refusal(argument, _DRAWS)
+    return _may_change(parts)
+
+
+def _refusal(argument: str, cause: str) -> ArgumentError:
+    example = "table.persist().to_dask_array(lengths=True)" if cause == _SHUFFLE else "table = table.persist()"
+    sentence = f"it comes from {cause}, so its slices would not fit each other, or the other inputs"
+    remedy = f"Store the common table, or persist it, before you take its columns: {example}."
+    return ArgumentError(argument, f"an array from {cause}", "the same values each time", remedy, sentence=sentence)
+
+
+def _may_change(parts: Sequence[Any]) -> bool:
+    """Whether these functions and constants of tasks hold a function of the user, a generator or pandas' sample."""
+    methods = {part.method for part in parts if library_of(part) == "dask" and hasattr(type(part), "method")}
+    if "sample" in methods or (methods and not _KNOWN_LIBRARIES.issuperset(map(library_of, parts))):
+        return True  # Dask calls a method by its name, perhaps of an object of the user
     waiting = list(parts)
     seen: dict[int, Any] = {}  # it keeps them alive, so that no id is used again
     while waiting:
         part = waiting.pop()
-        if _is_generator(part):
+        if type(part).__name__ in ("Generator", "Random", "RandomState"):
             return True
-        if id(part) in seen or not callable(part):
+        if id(part) in seen or not (callable(part) or type(part) in (dict, list, tuple)):
             continue
         seen[id(part)] = part
-        waiting += _held_by(part)
-        if not isinstance(part, FunctionType):
-            continue
-        if str(part.__module__).partition(".")[0] in _SEEDED_LIBRARIES:
-            if part.__name__ == "sample":  # of pandas, whose seed is optional
-                return True
-            continue
-        names = list(_names_in(part.__code__))
-        if any(map(_DRAWING_NAME.search, names)):
+        if _package_of(part) not in _KNOWN_LIBRARIES or getattr(part, "__name__", "") == "sample":
             return True
-        waiting += map(part.__globals__.get, names)
+        if isinstance(part, type):
+            continue
+        if _module_of(part).startswith(_RANDOM_MODULES):
+            return True
+        # A library's wrapper may hold a function of the user, as np.vectorize does.
+        holders = (part.__closure__ or ()) if isinstance(part, FunctionType) else (part,)
+        waiting += gc.get_referents(*holders)
     return False
 
 
-def _is_generator(value: Any) -> bool:
-    """Whether ``value`` is a generator of random numbers, or a method of one."""
-    kind = type(value.__self__ if hasattr(type(value), "__self__") else value)
-    return kind.__name__ in ("Generator", "Random", "RandomState")
+def _module_of(part: Any) -> str:
+    """Return the module that defines a function or class, or else the type of ``part``."""
+    return str((callable(part) and getattr(part, "__module__", None)) or type(part).__module__)
 
 
-def _held_by(function: Any) -> Iterator[Any]:
-    """Yield the values and functions inside a function, a method or a callable object."""
-    if isinstance(function, FunctionType):
-        yield from function.__defaults__ or ()
-        for cell in function.__closure__ or ():
-            with suppress(ValueError):  # the variable has no value yet
-                yield cell.cell_contents
-    elif isinstance(function, MethodType):
-        yield function.__func__
-        yield from getattr(function.__self__, "__dict__", {}).values()
-    elif isinstance(type(function).__call__, FunctionType):
-        yield MethodType(type(function).__call__, function)
+def _package_of(part: Any) -> str:
+    return _module_of(part).partition(".")[0]
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)
+def _sample(lazy: Any) -> Any:
+    """Return a Dask matrix of evenly spaced elements from the first and the last chunk along each axis."""
+    lazy = lazy[:, None] if lazy.ndim == 1 else lazy
+    corners = lazy.blocks[tuple(slice(None, None, max(1, count - 1)) for count in lazy.numblocks)]
+    longest = corners.shape.index(max(corners.shape))
+    step = math.ceil(corners.size / SAMPLE_ELEMENTS) | 1  # an odd step also meets every second row
+    thinned = corners[(slice(None),) * longest + (slice(None, None, step),)]
+    return thinned.rechunk(-1).reshape(-1, thinned.shape[-1])
 
 
-def _repeats(lazy: Any) -> bool:
-    """Whether the first and the last chunk each have the same bytes in two computes."""
-    for index in {(0,) * lazy.ndim, tuple(count - 1 for count in lazy.numblocks)}:
-        first, second = (np.asarray(without_unit(computed(lazy.blocks[index]))) for _ in range(2))
-        if not first.dtype.hasobject and first.tobytes() != second.tobytes():
-            return False
-    return True
+def _compare_two_computes(sampled: Sequence[tuple[str, Any]]) -> None:
+    """Raise ArgumentError for the first argument whose sample differs by more than rounding."""
+    import dask.array
+
+    joined = dask.array.concatenate([sample.astype(np.float64).ravel() for _, sample in sampled])
+    with within_spare_memory(joined):
+        first = _numbers(joined)
+        second = _numbers(joined[::-1])[::-1]  # a cluster may still hold the result of the very same graph
+    start = 0
+    for argument, sample in sampled:
+        own = slice(start, start + sample.size)
+        start = own.stop
+        values = first[own].reshape(sample.shape)
+        tolerance = _rounding(values, sample.dtype)
+        if not np.isclose(values, second[own].reshape(sample.shape), rtol=0, atol=tolerance, equal_nan=True).all():
+            raise _refusal(argument, _DRAWS)
+
+
+def _numbers(lazy: Any) -> np.ndarray:
+    return np.ma.filled(without_unit(computed(lazy)), np.nan)
+
+
+def _rounding(values: np.ndarray, dtype: np.dtype) -> np.ndarray | float:
+    """Return the difference that rounding explains in each column, as when a sum takes its terms in another order."""
+    if dtype.name not in SUPPORTED:  # integers and flags
+        return 0.0
+    finite = np.ma.masked_invalid(values)
+    # Cancellation, or a step in float32, costs more digits. The spread does not grow with the offset of a column.
+    share_of_spread = 1e-6 if dtype.itemsize == 8 else 1e-4
+    tolerance = 16 * float(ml_dtypes.finfo(dtype).eps) * abs(finite).max() + share_of_spread * finite.ptp(axis=0)
+    return np.ma.filled(tolerance, 0.0)

@@ -1,10 +1,12 @@
 """Dask arrays whose rows change from one compute to the next are refused, and all others are accepted."""
 
+import itertools
 import os
 from functools import partial
 
 import dask
 import dask.array as da
+import dask.bag
 import numpy as np
 import pandas as pd
 import pytest
@@ -20,6 +22,7 @@ from cqsa_arrays.storage.libraries import changing_rows
 
 X = np.random.default_rng(0).standard_normal((40, 4))
 SCORE = cqsa.gaussian(1)
+COUNTER = itertools.count()
 GENERATOR = np.random.default_rng(0)
 
 
@@ -69,11 +72,14 @@ CALLS = {
     "ids": lambda x: cqsa.segments((x[:, 0] > 0).astype(int)),
     "ids in a list": lambda x: cqsa.segments(pd.Series([0] * 40), [(x[:, 0] > 0).astype(int)]),
     "lengths": lambda x: cqsa.lengths((x[:, 0] > 0).astype(int)),
+    "verify": lambda x: cqsa.verify(X, q=X, k=X, v=x),
     "table": lambda x: cqsa.table(x[:, 0]),
 }
 ARRAYS = {
     "shuffle": (shuffled, "comes from a shuffle"),
     "in xarray": (lambda: xr.DataArray(shuffled()), "comes from a shuffle"),
+    "function": (lambda: mapped(rolled), "results differ"),
+    "function in xarray": (lambda: xr.DataArray(mapped(rolled)), "results differ"),
     "draws": (bootstrap, "comes from random draws"),
 }
 
@@ -102,6 +108,15 @@ class Mixer:
         return self.source.permutation(block)
 
 
+class Simulation:
+    def run(self):
+        return with_noise(X)
+
+
+def rolled(block):
+    return np.roll(block, 1 + next(COUNTER) % 9, axis=0)
+
+
 def mapped(function, *arguments):
     return lazy().map_blocks(function, *arguments, meta=X[:0])
 
@@ -118,6 +133,14 @@ CHANGING = {
     "method of an object": lambda: mapped(Mixer().__call__),
     "pandas": lambda: da.from_delayed(dask.delayed(pd.DataFrame(X).sample)(frac=1).to_numpy(), X.shape, float),
     "delayed": lambda: da.from_delayed(dask.delayed(with_noise)(X), X.shape, float),
+    "method by name": lambda: da.from_delayed(dask.delayed(pd.DataFrame(X)).sample(frac=1).to_numpy(), X.shape, float),
+    "delayed object": lambda: da.from_delayed(dask.delayed(Simulation()).run(), X.shape, float),
+    "global state of NumPy": lambda: da.from_delayed(dask.delayed(np.random.rand)(*X.shape), X.shape, float),
+    "vectorized": lambda: mapped(np.vectorize(lambda number: number + next(COUNTER))),
+    "no random numbers": lambda: mapped(rolled),
+    "last chunk": lambda: da.concatenate([lazy()[:30], mapped(rolled)[30:]]),
+    "small noise": lambda: mapped(lambda block: block + 1e-3 * with_noise(block)),
+    "beside large times": lambda: mapped(lambda block: np.c_[1e9 * block[:, :1], rolled(block)[:, 1:]]),
 }
 REPEATING = {
     "normal": lambda: da.random.default_rng(0).normal(size=X.shape, chunks=10),
@@ -125,6 +148,8 @@ REPEATING = {
     "permutation": lambda: da.random.default_rng(0).permutation(lazy()),
     "legacy choice": lambda: lazy()[da.random.RandomState(0).choice(40, 40, chunks=10)],
     "seed of each block": lambda: mapped(with_seeded_noise),
+    "rounding": lambda: mapped(lambda block: block * (1 + 2e-16 * next(COUNTER) % 1e-15)),
+    "rounding in float32": lambda: mapped(lambda block: (block + 1e-8 * with_noise(block)).astype("f4").astype("f8")),
     "other shuffle": lambda: from_store("shuffle-")[np.arange(40)[::-1]],
 }
 
@@ -149,8 +174,104 @@ def test_arrays_that_repeat_are_accepted(make, caplog):
     assert caplog.messages == []
 
 
-def test_a_graph_without_draws_is_not_computed_for_the_check():
-    changing_rows.refuse_changing_rows(mapped(lambda block: pytest.fail("computed")) + REPEATING["normal"](), "x")
+@pytest.fixture
+def samples(monkeypatch):
+    """The arguments of each comparison of two computes."""
+    compared = []
+    compare = changing_rows._compare_two_computes
+
+    def recorded(sampled):
+        compared.append([argument for argument, _ in sampled])
+        compare(sampled)
+
+    monkeypatch.setattr(changing_rows, "_compare_two_computes", recorded)
+    return compared
+
+
+def test_a_graph_of_dask_numpy_and_xarray_is_not_computed_for_the_check(samples):
+    x = lazy() + REPEATING["normal"]()
+    smoothed = xr.DataArray(x - x.mean(0)).rolling(dim_0=3, min_periods=1).mean().data
+    cqsa.attention(smoothed, x.cumsum(0), x.reshape(4, 10, 4).reshape(40, 4) @ X[:4])
+    assert samples == []
+
+
+@pytest.mark.parametrize("name", [name for name in CALLS if name not in ("table", "patches")])
+def test_each_use_compares_once(name, samples):
+    CALLS[name](mapped(with_seeded_noise))
+    assert len(samples) == 1
+
+
+def test_all_inputs_are_sampled_together(samples):
+    x = mapped(with_seeded_noise)
+    mask = cqsa.causal() & (x @ x.T > -5)
+    patches = cqsa.patches(x, 1, axes=0)
+    assert len(list(patches)) == 40
+    assert samples.pop() == ["array"]
+    cqsa.attention(patches, xr.DataArray(x + 1), x + 2, bias=x[None, :, 0], mask=mask)
+    assert samples == [["q", "k", "v", "bias", "mask"]]
+
+
+def test_the_source_of_a_reduction_runs_twice_more():
+    calls = []
+
+    def simulate(seed):
+        calls.append(seed)
+        return np.random.default_rng(seed).normal(size=(50, 3))
+
+    x = da.concatenate([da.from_delayed(dask.delayed(simulate)(seed), (50, 3), float) for seed in range(8)])
+    x = x - x.mean(axis=0)
+    cqsa.attention(x[:, :2], x[:, :2], x[:, 2:], score=SCORE)
+    assert len(calls) <= (3 + 2) * 8
+
+
+def test_an_input_that_cannot_be_sampled_does_not_hide_another():
+    unknown_length = mapped(np.copy).map_blocks(lambda block: block)[lazy()[:, 0] > -9]
+    with pytest.raises(cqsa.ArgumentError, match="^q: it comes from random draws"):
+        cqsa.attention(mapped(rolled), unknown_length, X)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f2", "i8", bool])
+def test_a_sample_of_large_chunks_shows_one_changing_column(dtype, monkeypatch):
+    monkeypatch.setattr(changing_rows, "SAMPLE_ELEMENTS", 30)
+
+    def redrawn(block):
+        return np.c_[block[:, :3] > 0, GENERATOR.random(len(block)) > 0.5].astype(dtype)
+
+    x = da.from_array(X, chunks=(20, 4)).map_blocks(redrawn, dtype=dtype)
+    for changing in (x, x.T, x[:, 3], x[None]):
+        assert changing_rows._sample(changing).size <= 40
+        with pytest.raises(cqsa.ArgumentError, match="random draws"):
+            changing_rows.refuse_changing_rows(changing, "x")
+    changing_rows.refuse_changing_rows(x[:, :3], "x")
+
+
+def test_gaps_and_infinities_that_repeat_are_accepted(samples):
+    values = np.where(X > 1, np.nan, np.where(X < -1, np.inf, X))
+    for x in (da.from_array(values), da.ma.masked_invalid(values), da.full(5, np.nan)):
+        changing_rows.refuse_changing_rows(x.map_blocks(lambda block: block), "x")
+    assert len(samples) == 3
+
+
+@pytest.mark.slow
+def test_the_workers_of_a_cluster_compute_the_sample_twice():
+    with local_client(processes=False) as client:
+        x = mapped(lambda block: np.random.default_rng().permutation(block))
+        for _ in range(10):
+            with pytest.raises(cqsa.ArgumentError, match="random draws"):
+                attend(client, x, x, x, out="out.h5", memory="64MiB", lanes=1)
+
+
+def bag_of_groups(**keywords):
+    groups = dask.bag.from_sequence(range(40), npartitions=4).groupby(lambda number: number % 8, **keywords)
+    rows = groups.map(lambda group: group[0]).repartition(1)
+    return da.from_delayed(dask.delayed(np.array)(rows.to_delayed()[0], float), (8,), float)
+
+
+def test_the_shuffle_of_a_bag_is_refused_unless_it_is_by_tasks():
+    with pytest.raises(cqsa.ArgumentError, match="comes from a shuffle"):
+        cqsa.attention(X[:, 0], bag_of_groups(), X[:8])
+    with dask.config.set(scheduler="sync"):
+        cqsa.attention(X[:, 0], bag_of_groups(shuffle="tasks"), X[:8])
 
 
 def test_an_error_of_the_search_does_not_end_the_call(monkeypatch):
@@ -200,10 +321,8 @@ def test_a_shuffle_by_tasks_keeps_its_order(tables):
     assert_columns_are_paired(merged(tables, shuffle_method="tasks"))
 
 
-def test_a_comparison_tries_seeded_draws_only_once(monkeypatch):
-    tried = []
+def test_a_comparison_tries_seeded_draws_only_once(monkeypatch, samples):
     monkeypatch.setattr("cqsa_arrays.verification.arrays._BLOCK_ELEMENTS", 40)
-    monkeypatch.setattr(changing_rows, "_repeats", lambda array: tried.append(array) or True)
     array = lazy().map_blocks(lambda block: block + 0 * np.random.default_rng(0).random(), dtype=X.dtype)
     assert cqsa.compare(array, X).passed
-    assert len(tried) == 1
+    assert len(samples) == 1
