@@ -6,6 +6,7 @@ import os
 import re
 import secrets
 import shutil
+import stat
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -182,7 +183,7 @@ def _copy(
             require_free_space(os.path.dirname(request.out), size_bytes)
         except OSError as error:
             raise no_room_error(os.path.dirname(store), size_bytes, error) from error
-    os.makedirs(os.path.dirname(store), exist_ok=True)
+    _make_private_folder(os.path.dirname(store))
     temporary = f"{store}.{secrets.token_hex(4)}"
     if is_lazy(array):
         lazy = array
@@ -208,6 +209,19 @@ def _copy(
             rename_folder(temporary, store)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
+
+
+def _make_private_folder(folder: str) -> None:
+    """Make the folder of the copies, which only its owner may enter: an array does not tell who may see its values.
+
+    A folder that exists stays open to its group if that may write in it, as workers of other users must.
+    """
+    os.makedirs(folder, stat.S_IRWXU, exist_ok=True)
+    mode = stat.S_IMODE(os.stat(folder).st_mode)
+    closed = stat.S_IRWXO if mode & stat.S_IWGRP else stat.S_IRWXO | stat.S_IRWXG
+    if mode & closed:
+        with suppress(OSError):  # it is of another user, or its disk has no permissions
+            os.chmod(folder, mode & ~closed)
 
 
 def _other_values_error(argument: str, out: str) -> StorageError:

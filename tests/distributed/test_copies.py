@@ -62,6 +62,24 @@ def test_equal_arrays_share_a_copy():
     assert len(os.listdir("out.h5.inputs")) == 1
 
 
+@pytest.mark.skipif(os.name == "nt", reason="permissions of POSIX")
+@pytest.mark.parametrize(("before", "after"), [(None, 0o700), (0o755, 0o700), (0o775, 0o770)])
+def test_copies_are_private_from_their_first_block(before, after):
+    if before is not None:
+        os.mkdir("out.h5.inputs")
+        os.chmod("out.h5.inputs", before)
+    modes = set()
+
+    def noted(block):
+        if os.path.isdir("out.h5.inputs") and os.listdir("out.h5.inputs"):
+            modes.add(os.stat("out.h5.inputs").st_mode & 0o777)
+        return block
+
+    x = da.from_array(X, (10, 4)).map_blocks(noted, dtype=float, name="x")
+    assert_close(on_cluster([x] * 3), cqsa.attention(X, X, X))
+    assert modes == {after}
+
+
 def from_store():
     return [da.from_zarr("x.zarr")] * 3
 
