@@ -54,7 +54,7 @@ def check_call(
     return _check_passes(request, stack, folder, compares_devices)
 
 
-def _given_arrays(request: Request) -> Iterator[tuple[str, Any]]:
+def arrays_by_role(request: Request) -> Iterator[tuple[str, Any]]:
     """Yield the role and the array of each input and of each array in the mask. Patches give their grid."""
     for argument in request.arguments.values():
         yield argument.role, cells_of(argument.given)
@@ -113,7 +113,7 @@ def _check_passes(
     ``check_call`` explains ``folder`` and ``compares_devices``.
     """
     if "dask" in sys.modules:
-        refuse_changing_inputs(_given_arrays(request))
+        refuse_changing_inputs(arrays_by_role(request), is_plan=request.dry_run)
     reductions = reductions_of(request.reduction, request)
     passes: list[Pass] = []
     earlier = _EarlierResults()  # stands in for the results of earlier passes, which have not run

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from ..calls.destinations import stored_results
 from ..calls.missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from ..calls.options import Options
+from ..calls.passes import arrays_by_role
 from ..calls.request import Request
 from ..calls.resumable.control import finished, output_path, status, take_lane
 from ..calls.run import plan_call, work_on
@@ -24,6 +25,7 @@ from ..durable.records.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.kinds.argument import not_in_a_file
+from ..storage.libraries.changing_rows import refuse_changing_inputs
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with
 from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.sources.inputs import PAIRS
@@ -74,7 +76,9 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
     request = with_files_opened(_for_workers(request))
     with watching_recomputation():  # the check and the copy then ask Dask only once for the type of an array
         with computing_with(copies.compute), ExitStack() as opened:
-            passes = checked_passes(with_read_backs(request, copies), opened)
+            read_back = with_read_backs(request, copies)
+            refuse_changing_inputs(arrays_by_role(read_back))
+            passes = checked_passes(read_back, opened)
             may_explain_nan = bool(filled_inputs(passes)) or passes[0].attention.score.formula is not None
         sent = _refer_to_function(with_copies(request, copies), None)
     _run_job(run, sent, retries, shows_progress)

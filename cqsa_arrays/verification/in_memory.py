@@ -18,7 +18,7 @@ from ..calls.checks.result_labels import check_result_labels
 from ..calls.cpu_kernel import with_cpu_kernel
 from ..calls.large_integers import centred, has_large_integers
 from ..calls.options import Options, option_advice, torch_advice
-from ..calls.passes import planned_passes
+from ..calls.passes import arrays_by_role, planned_passes
 from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
 from ..calls.run import run_call
@@ -29,6 +29,7 @@ from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, Output, TokenSource, as_array, describe_argument, is_on_gpu, is_sliced
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches
+from ..storage.libraries.changing_rows import refuse_changing_inputs
 from ..storage.libraries.dask_arrays import loaded
 from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.libraries.sliced import NETCDF_LOCK, LazyArray, element_type, read_slice
@@ -57,6 +58,7 @@ def verify_result(
     computed them.
     """
     asked = checked_request(asked)
+    refuse_changing_inputs(arrays_by_role(asked))
     arrays = _arrays(result, asked)
     # The results take the place of ``out``, so that their batch axes are merged like those of the inputs.
     request, _ = merged_batches(replace(asked, out=tuple(arrays.values())))

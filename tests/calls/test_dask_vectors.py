@@ -31,6 +31,12 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture(autouse=True)
+def _no_sample(monkeypatch):
+    """The function that counts reads is the user's, so a call would also compute a sample twice."""
+    monkeypatch.setattr("cqsa_arrays.storage.libraries.changing_rows._compare_two_computes", lambda _: None)
+
+
 @pytest.fixture
 def short_pieces(monkeypatch):
     """Let vectors of ``KEYS`` count as long."""

@@ -165,7 +165,7 @@ def test_nan_is_explained_from_the_copies(cause, caplog):
     computed.clear()
     assert outcome(on_cluster, arrays, keywords, caplog)[1] == warnings
     assert len(warnings) == 1
-    assert sum(computed) == len(X)
+    assert sum(computed) == len(X) + 2 * 2 * 6  # the first and the last chunk are compared first
 
 
 def test_a_stopped_job_continues_from_its_copies_alone():

@@ -45,8 +45,11 @@ def refuse_changing_rows(array: Any, argument: str) -> None:
         refuse_changing_inputs([(argument, array)])
 
 
-def refuse_changing_inputs(inputs: Iterable[tuple[str, Any]]) -> None:
-    """Do that for several arrays, each with its argument. Their samples are computed together, and once in a call."""
+def refuse_changing_inputs(inputs: Iterable[tuple[str, Any]], *, is_plan: bool = False) -> None:
+    """Do that for several arrays, each with its argument. Their samples are computed together, and once in a call.
+
+    A plan reads no values, so only the graphs count for it.
+    """
     new: dict[int, tuple[str, Any]] = {}
     for argument, array in inputs:
         lazy = dask_array_in(array)
@@ -54,7 +57,7 @@ def refuse_changing_inputs(inputs: Iterable[tuple[str, Any]]) -> None:
             new.setdefault(id(lazy), (argument, lazy))
     try:
         sampled = [(argument, _sample(lazy)) for argument, lazy in new.values() if _needs_sample(lazy, argument)]
-        if sampled:
+        if sampled and not is_plan:
             _compare_two_computes(sampled)
     except ArgumentError:
         raise
@@ -63,10 +66,11 @@ def refuse_changing_inputs(inputs: Iterable[tuple[str, Any]]) -> None:
         if len(new) > 1:  # each is examined alone when it is opened
             return
     for _, lazy in new.values():
-        _PASSED[lazy.name] = lazy
         kept = kept_results_of(lazy)
         if kept is not None:
             kept.is_repeatable = True
+        if not is_plan:
+            _PASSED[lazy.name] = lazy
 
 
 def _has_passed(lazy: Any) -> bool:

@@ -201,6 +201,14 @@ def test_each_use_compares_once(name, samples):
     assert len(samples) == 1
 
 
+def test_a_plan_computes_no_sample_and_vouches_for_nothing(samples):
+    x = mapped(rolled)
+    cqsa.plan(x, x, x)
+    assert samples == []
+    with pytest.raises(cqsa.ArgumentError, match="random draws"):
+        cqsa.patches(x, 1, axes=0)
+
+
 def test_all_inputs_are_sampled_together(samples):
     x = mapped(with_seeded_noise)
     mask = cqsa.causal() & (x @ x.T > -5)
@@ -226,7 +234,7 @@ def test_the_source_of_a_reduction_runs_twice_more():
 
 def test_an_input_that_cannot_be_sampled_does_not_hide_another():
     unknown_length = mapped(np.copy).map_blocks(lambda block: block)[lazy()[:, 0] > -9]
-    with pytest.raises(cqsa.ArgumentError, match="^q: it comes from random draws"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^q: it comes from random draws"):
         cqsa.attention(mapped(rolled), unknown_length, X)
 
 

@@ -86,7 +86,7 @@ def test_a_dask_array_is_computed_block_by_block() -> None:
     lazy = dask.array.from_array(array, chunks=(1, 256, 64)).map_blocks(counted, dtype="f4", meta=np.empty((0, 0, 0)))
     out = cqsa.attention(lazy, array, array)
     assert np.array_equal(out, cqsa.attention(array, array, array))
-    assert computed == [(1, 256, 64)] * 16
+    assert computed == [(1, 256, 64)] * (16 + 2 * 2)  # the first and the last chunk are compared first
 
 
 def test_scaled_values_and_missing_ones_are_decoded() -> None:
