@@ -19,6 +19,7 @@ from ...system.units import counted
 from .image import ElementRun, Image, SeriesChoice, piece_elements, stacked
 from .no_data import NoData, parse_no_data
 from .scaling import Scaling, parse_scaling
+from .sidecars import refuse_masked_cells, refuse_other_meaning
 from .tiff_pixels import check_series, series_runs
 from .tiff_series import SeriesSelector
 
@@ -34,6 +35,7 @@ def read(path: str, stack: ExitStack, choice: SeriesChoice = None, pattern_files
     _silence_tifffile(stack)
     selector = SeriesSelector(path, stack, choice, pattern_files)
     selection = selector.select()
+    has_other_pages = len(selector.directories.offsets) > 1 and not selector.directories.damage
     images = []
     for series in selection.series:
         if series.size == 0 or series.keyframe.dtype is None:
@@ -41,7 +43,9 @@ def read(path: str, stack: ExitStack, choice: SeriesChoice = None, pattern_files
         empty_segments = check_series(
             series, selection.file, selector.directories, may_lack_planes=selection.may_lack_planes
         )
-        images.append(_image(series, empty_segments, may_lack_planes=selection.may_lack_planes))
+        if not series.keyframe.is_mask:
+            refuse_masked_cells(path, series.keyframe, has_other_pages=has_other_pages)
+        images.append(_image(path, series, empty_segments, may_lack_planes=selection.may_lack_planes))
     image = _stack_of_series(images, path) if choice == "all" else images[0]
     return image._replace(warnings=[*selector.warnings, *image.warnings])
 
@@ -57,7 +61,7 @@ def _silence_tifffile(stack: ExitStack) -> None:
     stack.callback(logger.removeFilter, drop)
 
 
-def _image(series: Any, empty_segments: int, *, may_lack_planes: bool) -> Image:
+def _image(path: str, series: Any, empty_segments: int, *, may_lack_planes: bool) -> Image:
     keyframe = series.keyframe
     warnings: list[str] = []
     no_data = _no_data(keyframe, warnings) if series.transform is None else None
@@ -78,6 +82,7 @@ def _image(series: Any, empty_segments: int, *, may_lack_planes: bool) -> Image:
     runs = _runs(series, no_data, empty_value)
     marker = None if no_data is None or np.isnan(no_data.value) else no_data.value
     scaling = _scaling(keyframe)
+    refuse_other_meaning(path, keyframe.dtype, marker, scaling)
     if scaling is not None:
         runs = _scaled(runs, scaling, marker)
         float_dtype = np.dtype(np.float64)

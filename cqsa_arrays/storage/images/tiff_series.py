@@ -139,7 +139,8 @@ class SeriesSelector:
             for series in all_series[1:]:
                 if series.shape == chosen[0].shape:
                     check_series(series, file, self.directories)
-        self._refuse_other_series(1 + sum(not series.keyframe.is_reduced for series in all_series[1:]))
+        others = [series.keyframe for series in all_series[1:]]
+        self._refuse_other_series(1 + sum(not (page.is_reduced or page.is_mask) for page in others))
         self._refuse_unused_pages(file, all_series, 0)
         return Selection(file, chosen)
 
