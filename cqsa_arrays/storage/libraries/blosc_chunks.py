@@ -7,20 +7,25 @@ there in memory, or crashes. Other codecs raise an error.
 from __future__ import annotations
 
 import os
-import re
+import posixpath
 import struct
 import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cache
+from itertools import product
 from typing import Any
 
+import numpy as np
+
 from ...system.errors import StorageError, as_storage_error
+from ...system.library_internals import is_lazy_in_xarray, xarray_wrapped
 from ..metadata.conventions import library_of
 from .backing import backing_arrays
 
 _HEADER = struct.Struct("<12xI")  # it ends with the length of the compressed chunk
-_CHUNK_NAME = re.compile(r"(c\.)?\d+(\.\d+)*")  # the last part of a key
-# Reading the header of a chunk costs about 2 % of reading the chunk. The headers of a large store are read only for an
-# array that has this share of its elements.
+# Reading the header of a chunk costs about 2 % of reading the chunk. The headers of a large store are read only for a
+# Dask array that has this share of its elements.
 _MIN_SHARE = 1 / 16
 _FEW_CHUNKS = 1000
 
@@ -58,15 +63,32 @@ def _checking_store() -> Any:
 
 
 def check_backing_chunks(array: Any, argument: str) -> None:
-    """Raise StorageError if xarray or Dask reads ``array`` from a Zarr array in a folder that has a short chunk."""
+    """Raise StorageError if xarray or Dask reads ``array`` from a local Zarr array that has a short chunk."""
     if "zarr" not in sys.modules or library_of(array) not in ("xarray", "dask"):
         return
     for backing in filter(_has_blosc_chunks, backing_arrays(array)):
         is_cheap = backing.nchunks <= _FEW_CHUNKS or array.size >= _MIN_SHARE * backing.size
-        folder = local_folder(backing.store)
-        if is_cheap and folder is not None:
+        if is_cheap or is_lazy_in_xarray(array):  # Dask does not tell what it selects
             with as_storage_error(f"{argument} cannot be read"):
-                _check_files(os.path.join(folder, backing.path))
+                _check_chunks(backing.store, _selected_keys(array, backing))
+
+
+def _selected_keys(array: Any, backing: Any) -> Iterator[str]:
+    """Yield the keys of the chunks that xarray has selected from ``backing`` along each axis; for Dask, all keys."""
+    selection: Any = [slice(None)] * backing.ndim
+    while library_of(array) == "xarray":
+        selection = getattr(getattr(array, "key", None), "tuple", selection)
+        array = xarray_wrapped(array)
+    for indices in product(*map(_chunk_indices, selection, backing.shape, backing.chunks)):
+        yield posixpath.join(backing.path, backing.metadata.encode_chunk_key(indices))
+
+
+def _chunk_indices(selected: Any, length: int, chunk: int) -> Iterable[int]:
+    if not isinstance(selected, slice):
+        return np.unique(np.asarray(selected) % length // chunk).tolist()
+    positions = range(length)[selected]
+    close_enough = positions[:: max(1, chunk // abs(positions.step))]  # no chunk lies between two of these
+    return sorted({position // chunk for position in (*close_enough, *positions[-1:])})
 
 
 def local_folder(store: Any) -> str | None:
@@ -77,12 +99,20 @@ def local_folder(store: Any) -> str | None:
     return getattr(store, "root", None)
 
 
-def _check_files(array_folder: str) -> None:
-    for folder, _, names in os.walk(array_folder):
-        for name in filter(_CHUNK_NAME.fullmatch, names):
-            path = os.path.join(folder, name)
-            with open(path, "rb", buffering=0) as file:
+def _check_chunks(store: Any, keys: Iterable[str]) -> None:
+    """Check these chunks of a folder or a zip file. A missing chunk holds only the fill value."""
+    folder = local_folder(store)
+    if folder is not None:
+        for path in (os.path.join(folder, key) for key in keys):
+            with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:
                 _check_length(file.read(_HEADER.size), os.fstat(file.fileno()).st_size, path)
+    elif type(store).__name__ == "ZipStore" and store.read_only:
+        import zipfile
+
+        with zipfile.ZipFile(store.path) as archive:
+            for key in keys:
+                with suppress(KeyError), archive.open(key) as member:
+                    _check_length(member.read(_HEADER.size), archive.getinfo(key).file_size, key)
 
 
 def _check_length(header: bytes, size_bytes: int, name: str) -> None:

@@ -1,6 +1,7 @@
 """A Blosc chunk that is cut short is refused, however its Zarr array is read."""
 
 import os
+import shutil
 
 import dask.array as da
 import numcodecs
@@ -39,3 +40,25 @@ def test_a_short_chunk_is_refused(zarr_format, chunk, use, tmp_path, monkeypatch
     os.truncate(path, os.path.getsize(path) - 1)
     with pytest.raises(cqsa.StorageError, match="shorter than its header says"):
         use()
+
+
+@pytest.mark.parametrize("is_zipped", [False, True])
+@pytest.mark.parametrize("zarr_format", [2, 3])
+def test_a_selection_of_xarray_is_refused_only_if_it_has_the_short_chunk(zarr_format, is_zipped, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("cqsa_arrays.storage.libraries.blosc_chunks._FEW_CHUNKS", 0)
+    codec = numcodecs.Blosc() if zarr_format == 2 else zarr.codecs.BloscCodec()
+    encoding = {"x": {"chunks": (4, 8), "compressors": [codec]}}
+    dataset = xr.Dataset({"x": (("token", "feature"), X)})
+    dataset.to_zarr("x.zarr", zarr_format=zarr_format, encoding=encoding, consolidated=False)
+    path = "x.zarr/x/2.0" if zarr_format == 2 else "x.zarr/x/c/2/0"  # the rows 8 to 11
+    os.truncate(path, os.path.getsize(path) - 1)
+    store = zarr.storage.ZipStore(shutil.make_archive("x", "zip", "x.zarr")) if is_zipped else "x.zarr"
+    x = xr.open_zarr(store, chunks=None, consolidated=False).x
+    for part in (x[7:9], x[11:13], x[[40, 9]], x[10::-5], x[1::9][:3], x[8:10].T, x[9, :2]):
+        with pytest.raises(cqsa.StorageError, match="shorter than its header says"):
+            cqsa.rms_norm(part)
+    for part in (x[:8], x[12:], x[[7, 12]], x[7::5], x[12:].T):
+        assert np.isfinite(cqsa.rms_norm(part)).all()
+    if is_zipped:
+        store.close()
