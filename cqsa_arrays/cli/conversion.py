@@ -182,6 +182,8 @@ def convert(
             if index >= done_blocks:  # earlier blocks were copied by an interrupted run
                 elements = allocate(shape, _block_dtype(source))
                 source.read(*block, elements)
+                if dtype is None:
+                    _refuse_rounded_integers(elements, output.name)
                 file.write(output.name, *block, elements)
                 del elements  # free it before the next block is allocated
             copied_bytes += math.prod(shape) * output.dtype.itemsize
@@ -192,6 +194,10 @@ def convert(
                 write_record(record, {"mark": mark, "done": max(done_blocks, index + 1)})
                 committed_at = time.monotonic()
         file.finish()
+    except ArgumentError:  # no later run could finish it
+        file.abandon()
+        remove_if_present(record)
+        raise
     finally:
         file.keep()  # close it; an unfinished file stays for the next run
     remove_if_present(record)
@@ -233,6 +239,15 @@ def kept_type_error(name: str, elements: str) -> ArgumentError:
     sentence = f"{name} holds {elements}, which are not converted to floats"
     remedy = "To copy them as they are, pass --dtype same."
     return ArgumentError("source", f"{elements} in {name}", "numbers", remedy, sentence=sentence)
+
+
+def _refuse_rounded_integers(elements: np.ndarray, name: str) -> None:
+    """Raise ArgumentError if ``elements`` are integers that float64 cannot hold, such as times in nanoseconds."""
+    if elements.dtype.kind not in "iu" or elements.itemsize < 8:
+        return
+    with np.errstate(invalid="ignore"):  # the largest integers are rounded to beyond their type
+        if (elements.astype(np.float64).astype(elements.dtype) != elements).any():
+            raise kept_type_error(name, "integers with more digits than float64 has")
 
 
 def _block_dtype(source: TokenSource) -> np.dtype:

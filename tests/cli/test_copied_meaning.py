@@ -35,3 +35,16 @@ def test_parts_with_an_array_that_the_first_lacks_are_refused(capsys):
     assert (done.code, "--q 'PATTERN:/q'" in done.err) == (2, True)
     assert run_without_trial(capsys, "convert", "--q", "part*.npz:/q", "-o", "copy.h5").code == 0
     np.testing.assert_array_equal(cqsa.open("copy.h5:/q")[...], x)
+
+
+@pytest.mark.parametrize("dtype", ["i8", "u8"])
+def test_integers_are_not_rounded_unless_a_type_is_named(dtype, capsys, tmp_path):
+    seconds = np.arange(1_700_000_000, 1_700_000_020, dtype=dtype)[:, None] * 10**9  # float64 holds these
+    np.save("t.npy", seconds + 1)
+    done = run_without_trial(capsys, "convert", "t.npy", "-o", "copy.npy")
+    assert (done.code, "--dtype same" in done.err, len(list(tmp_path.iterdir()))) == (2, True, 1)
+    assert run_without_trial(capsys, "convert", "t.npy", "-o", "copy.npy", "--dtype", "same").code == 0
+    assert (np.load("copy.npy") == seconds + 1).all()
+    assert run_without_trial(capsys, "convert", "t.npy", "-o", "rounded.npy", "--dtype", "float64").code == 0
+    np.save("t.npy", seconds)
+    assert run_without_trial(capsys, "convert", "t.npy", "-o", "exact.npy").code == 0
