@@ -14,7 +14,7 @@ from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Call, Choice, Phrase
 from ..base.dtypes import dtype_name
-from ..base.image_formats import format_of_file, format_of_name
+from ..base.image_formats import format_of_file, format_of_name, has_hdf5_signature
 from ..base.output_names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..zarr.store import enclosing_store
 from . import zarr_output
@@ -41,6 +41,7 @@ _OTHER_FORMATS = {
     ".tgz": "tar",
 }  # fmt: skip
 """File name extensions of formats in which outputs cannot be written."""
+_SCAN_FORMATS = {".nii": "NIfTI", ".mrc": "MRC"}  # .map and .rec have other uses too
 _HDF5_EXTENSIONS = (".h5", ".hdf5", ".hdf", ".he5", ".nc", ".nc4")
 
 
@@ -75,13 +76,17 @@ def check_name(path: str) -> None:
         found = f"{path}, which has the extension of unfinished outputs"
         sentence = f"{path} has an extension that is reserved for unfinished outputs"
         raise ArgumentError("out", found, expected, "Choose another one.", sentence=sentence)
-    if extension in _OTHER_FORMATS:
+    other_format = _OTHER_FORMATS.get(extension)
+    if extension in _SCAN_FORMATS and format_of_file(path) is None:  # an existing scan gets its own refusal
+        is_of_earlier_release = has_hdf5_signature(path) or _has_unfinished_job(path)
+        other_format = None if is_of_earlier_release else _SCAN_FORMATS[extension]
+    if other_format:
         stem = os.path.splitext(path.rstrip(SEPARATORS))[0].removesuffix(".h5")
         remedy = f"Write {stem}.h5, and convert it afterwards."
         if extension == ".npz":
             remedy += f" The result of an operation can also go to {stem}.npy."
-        found = f"{path}, which has the extension of {_OTHER_FORMATS[extension]} files"
-        sentence = f"{path} has the extension of {_OTHER_FORMATS[extension]} files, which cannot be written"
+        found = f"{path}, which has the extension of {other_format} files"
+        sentence = f"{path} has the extension of {other_format} files, which cannot be written"
         raise ArgumentError("out", found, expected, remedy, sentence=sentence)
     # "out.h5:/result" names a dataset, as for an input. "a.h5:b.h5" is only a file with a colon in its name.
     file, colon, rest = path.rpartition(":")

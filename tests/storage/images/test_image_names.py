@@ -11,8 +11,10 @@ import pytest
 import tifffile
 from support.cases.image_files import write_scan
 from support.command_line import run_without_trial
+from support.ray_stand_in import Ray
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.distributed import attend as attend_on_cluster
 
 VOLUME = np.random.default_rng(0).normal(size=(5, 6, 7)).astype("f4")
 ROWS = VOLUME[0]
@@ -141,7 +143,36 @@ def test_an_array_with_the_letters_of_the_mrc_signature_is_replaced():
     assert np.load("a.npy").shape == ROWS.shape
 
 
-@pytest.mark.parametrize(("out", "remarks"), [("clean.nii", 1), ("clean.REC", 1), ("clean.h5", 0)])
+@pytest.mark.parametrize("out", ["clean.nii", "clean.MRC"])
+def test_a_new_output_cannot_have_the_name_of_an_image(out, capsys):
+    with pytest.raises(cqsa.ArgumentError, match=r"cannot be written\. Write clean\.h5"):
+        cqsa.attention(ROWS, ROWS, ROWS, out=Path(out))
+    np.save("x.npy", ROWS)
+    attend = ["attend", "--q", "x.npy", "--k", "x.npy", "--v", "x.npy", "-o"]
+    for words in (["convert", "x.npy", "-o"], ["make", "--tokens", "8"], attend):
+        done = run_without_trial(capsys, *words, out)
+        assert (done.code, "cannot be written" in done.err) == (2, True)
+    assert [path.name for path in Path().iterdir()] == ["x.npy"]
+
+
+def interrupt():
+    raise KeyboardInterrupt
+
+
+def test_a_job_that_has_such_a_name_is_finished(monkeypatch):
+    np.save("x.npy", ROWS)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("cqsa_arrays.storage.writing.partfile._SCAN_FORMATS", {})
+        with pytest.raises(KeyboardInterrupt):
+            attend_on_cluster(
+                Ray(after_task=interrupt), "x.npy", "x.npy", "x.npy", out="clean.nii", memory="1GiB", lanes=2
+            )
+    cqsa.resume("clean.nii")
+    assert h5py.is_hdf5("clean.nii")
+    assert cqsa.verify("clean.nii").passed
+
+
+@pytest.mark.parametrize(("out", "remarks"), [("clean.map", 1), ("clean.REC", 1), ("clean.h5", 0)])
 def test_an_output_with_the_name_of_an_image_is_hdf5_with_one_remark(out, remarks, caplog, capsys):
     caplog.set_level("INFO", "cqsa_arrays")
     cqsa.attention(ROWS, ROWS, ROWS, out=Path(out))
