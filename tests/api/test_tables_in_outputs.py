@@ -44,14 +44,43 @@ def test_a_score_within_the_limit_of_earlier_releases_adds_no_name(keys, names):
     assert cqsa.verify("out.h5", rows=2).passed
 
 
-def test_a_copy_that_is_made_array_by_array_verifies():
+@pytest.mark.parametrize("as_dataset", [False, True])
+def test_a_copy_that_is_made_array_by_array_verifies(as_dataset):
     attend(LONGEST_TEXT + 1, "out.h5")
     with h5py.File("out.h5") as original, h5py.File("copy.h5", "w") as copy:
         copy.attrs.update(original.attrs)
-        [table] = original["cqsa_tables"].values()
-        for dataset in (original["out"], original["lse"], table):
+        for dataset in (original["out"], original["lse"]):
             copy.create_dataset(dataset.name, data=dataset[()], compression="gzip").attrs.update(dataset.attrs)
+        [(name, numbers)] = original["cqsa_tables"].attrs.items()
+        if as_dataset:  # like a copy of an output of 0.11.0
+            copy.create_dataset(f"cqsa_tables/{name[:32]}", data=numbers[:, None], compression="gzip")
+        else:
+            original.copy("cqsa_tables", copy)
     assert cqsa.verify("copy.h5", rows=2).passed
+
+
+def test_a_table_of_arrays_of_one_element_is_read():
+    """Release 0.11.0 wrote this type."""
+    attend(LONGEST_TEXT + 1, "out.h5")
+    with h5py.File("out.h5", "r+") as file:
+        name, numbers = file["cqsa_tables"].attrs.popitem()
+        file.create_dataset(f"cqsa_tables/{name[:32]}", numbers.shape, np.dtype(("f8", (1,))))[...] = numbers[:, None]
+    assert cqsa.verify("out.h5", rows=2).passed
+
+
+@pytest.mark.parametrize("engine", ["netcdf4", "h5netcdf"])
+def test_xarray_saves_the_tree_of_an_output_with_its_table(engine, monkeypatch):
+    xarray = pytest.importorskip("xarray")
+    pytest.importorskip(engine.replace("netcdf4", "netCDF4"))
+    for module in ("h5.create", "lookup.output_tables"):
+        monkeypatch.setattr(f"cqsa_arrays.storage.{module}.TABLE_PIECE", LONGEST_TEXT // 4)
+    attend(LONGEST_TEXT + 1, "out.h5")
+    assert cqsa.verify("out.h5", rows=2).passed
+    keywords = {"phony_dims": "sort"} if engine == "h5netcdf" else {}
+    with xarray.open_datatree("out.h5", engine=engine, **keywords) as tree:
+        tree.to_netcdf("tree.nc", engine=engine)
+    with h5py.File("tree.nc") as file:
+        assert sum(np.size(piece) for piece in file["cqsa_tables"].attrs.values()) == LONGEST_TEXT + 1
 
 
 @pytest.mark.parametrize("kind", ["scattered ids", "runs", "sorted positions"])

@@ -12,7 +12,7 @@ from h5py import h5d, h5f, h5g, h5p, h5s, h5t
 from ...system.binary_tables import BinaryTable
 from ...system.errors import as_storage_error
 from ..base.dtypes import BFLOAT16
-from ..base.output_names import TABLES
+from ..base.output_names import TABLE_PIECE, TABLES
 from ..flat import FlatArray, FlatFile
 from ..metadata.attached import link_attributes, root_attributes
 from ..metadata.coordinate_variable import Variable, plain_value
@@ -57,7 +57,7 @@ def write_structure(
             if all(output.dimensions for output in outputs):
                 _write_tables_as_dimensions(group, tables, len(dimension_ids), is_netcdf)
             else:
-                _write_tables_hidden_from_netcdf(group, tables)
+                _write_tables_as_attributes(group, tables)
         for name, target in links.items():
             file[name] = file[target]
         dimensions = {variable.name: variable.dimensions for variable in written}
@@ -162,21 +162,23 @@ def _create_dimensions(file: h5py.File, outputs: Sequence[Output], variables: Se
 def _create_group(file: h5py.File, name: str, is_netcdf: bool) -> h5py.Group:
     properties = h5p.create(h5p.GROUP_CREATE)
     properties.set_obj_track_times(False)
+    properties.set_attr_phase_change(0, 0)  # outside the group's header, so that a damaged table leaves that intact
     if is_netcdf:
         properties.set_link_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
         properties.set_attr_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
     return h5py.Group(h5g.create(file.id, name.encode(), gcpl=properties))
 
 
-def _write_tables_hidden_from_netcdf(group: h5py.Group, tables: Sequence[BinaryTable]) -> None:
-    """Store each number as an array of one element, which is a type that netCDF's library skips.
+def _write_tables_as_attributes(group: h5py.Group, tables: Sequence[BinaryTable]) -> None:
+    """Store each table in attributes, named by the table and the index of their first number.
 
-    That library numbers the dimensions of groups first. If it saw a table, it would rename the unnamed axes of the
+    netCDF's library numbers the dimensions of groups first. A dataset would therefore rename the unnamed axes of the
     results from ``phony_dim_0`` to ``phony_dim_1``, and so on.
     """
     for table in tables:
-        dataset = group.create_dataset(table.name, table.shape, np.dtype((table.dtype, (1,))), track_times=False)
-        dataset.id.write(h5s.ALL, h5s.ALL, table.read(), dataset.id.get_type())
+        numbers = table.read()
+        for start in range(0, len(numbers), TABLE_PIECE):
+            group.attrs[f"{table.name}_{start}"] = numbers[start : start + TABLE_PIECE]
 
 
 def _write_tables_as_dimensions(

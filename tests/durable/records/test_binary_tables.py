@@ -183,7 +183,8 @@ def test_other_libraries_read_the_results_and_the_tables():
         netcdf.createVariable("more", "f4", ["added"])[:] = 1
         for file in (netcdf, hdf5, zarr.open_group("out.zarr"), safetensors.load_file("out.safetensors")):
             assert_attention(file["out"][...])
-            np.testing.assert_array_equal(file[name][...].ravel(), WIDTHS)
+            numbers = hdf5["cqsa_tables"].attrs[f"{table['binary']}_0"] if file is hdf5 else file[name][...]
+            np.testing.assert_array_equal(numbers, WIDTHS)
     assert cqsa.verify("out.nc", rows=4).passed
     assert_attention(np.load("out.npy"))
 
