@@ -12,6 +12,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ...system.errors import ArgumentError
 from ..base.layout import DEFAULT_LAYOUTS, Layout
 from .coordinate_variable import plain_value
 
@@ -37,7 +38,10 @@ def layout_attributes(
 def stated_layout(
     attributes: Mapping[str, Any], dimensions: Sequence[str] | None, shape: Sequence[int], location: str
 ) -> Any:
-    """Return the layout that the ``attributes`` of an array state, of any type; None if they state none that holds."""
+    """Return the layout that the ``attributes`` of an array state, of any type; None if they state none that holds.
+
+    Raises ArgumentError for a transposed output whose tokens are not where the default layout has them.
+    """
     stated = attributes.get("layout")
     if RECORD not in attributes:
         return stated
@@ -54,12 +58,25 @@ def stated_layout(
     default = DEFAULT_LAYOUTS.get(len(shape))
     if default is not None and len(recorded) == len(shape) and recorded != default.name:
         remedy = f"delete the attribute {RECORD} and set layout" if is_copy else "set the attribute layout"
+        if _are_other_tokens(record, default.name.index("n"), dimensions or (), shape):
+            sentence = f"{location} was transposed after it was written in the layout {recorded!r}"
+            advice = f"Say where its tokens are: pass layout, or {remedy}."
+            raise ArgumentError("layout", "none", "the order of its axes", advice, sentence=sentence)
         logger.warning(
             "%s was transposed after it was written in the layout %r, so its dimensions (%s) are read as %s. To read"
             " them in another way, pass layout, or %s",
             location, recorded, ", ".join(dimensions or ()), default.axes, remedy,
         )  # fmt: skip
     return None
+
+
+def _are_other_tokens(record: Mapping[str, Any], axis: int, names: Sequence[str], shape: Sequence[int]) -> bool:
+    """Whether the token axis of the ``record`` is not ``axis``: by its name, or since its length is still in place."""
+    old_axis = record["layout"].find("n")
+    for name in record["dimensions"][old_axis : old_axis + 1]:
+        if name in names:
+            return bool(names[axis] != name)
+    return bool(record["shape"][old_axis] == shape[old_axis] != shape[axis])
 
 
 def _have_moved(old_names: list[str], old_shape: list[int], names: Sequence[str] | None, shape: Sequence[int]) -> bool:

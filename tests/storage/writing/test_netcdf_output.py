@@ -219,6 +219,20 @@ def test_our_layout_holds_only_for_the_axes_that_it_was_written_for(out, change,
     assert ("was transposed after" in caplog.text) == warns
 
 
+@pytest.mark.parametrize(
+    ("order", "names"), [(("time", "x", "y"), {}), (("x", "y", "time"), {}), (("time", "x", "y"), {"time": "t"})]
+)
+@pytest.mark.parametrize("out", OUTS)
+def test_a_transposed_output_needs_a_layout_if_other_tokens_would_be_read(out, names, order):
+    smooth(field(), out, layout="nhd")
+    turned = load(out).out.transpose(*order).rename(names)
+    name = by_name(turned.drop_encoding(), "copy.zarr" if out.endswith(".zarr") else "copy.nc")
+    with pytest.raises(cqsa.ArgumentError, match=r"was transposed after.*pass layout"):
+        cqsa.attention(name, name, name)
+    expected = cqsa.attention(*[turned.values] * 3, layout="nhd")
+    np.testing.assert_allclose(cqsa.attention(name, name, name, layout="nhd"), expected, atol=1e-5)
+
+
 @pytest.mark.parametrize("out", ["out.nc", "out.zarr"])
 def test_a_user_may_set_the_same_layout_for_other_axes(out, caplog):
     smooth(field(), out, layout="nhd")
