@@ -22,7 +22,7 @@ from ..storage.images.image import ElementRun, Image, SeriesChoice, piece_elemen
 from ..storage.images.opening import format_to_read, open_image, open_stack
 from ..storage.images.reordering import Reordering
 from ..storage.opening.references import parse_reference
-from ..storage.parts.patterns import is_pattern, matches, other_order
+from ..storage.parts.patterns import JOINS_AS_MATCHED, is_pattern, matches, other_order
 from ..storage.sources.stored_array import GridAxes
 from ..storage.writing.creation import FLAT_FORMATS, extension_of, is_netcdf_name
 from ..system.disks import absolute_path, require_free_space
@@ -104,12 +104,12 @@ def _open(files: ImageFiles, series: SeriesChoice, stack: ExitStack) -> Image:
         assert image_format is not None
         return open_image(files.source, image_format, stack, series)
     other = other_order(files.paths)
-    if other is not None:
-        sentence = (
-            f"the order of the files is unclear. {other.second} comes before {other.first} if digits are compared as"
-            f" whole numbers, but not if the names are {other.reading}"
+    if other is not None and not JOINS_AS_MATCHED.get():
+        sentence = f"the order of the files is unclear. {other}"
+        remedy = (
+            "If the first order is right, pass --as-matched. Rename them otherwise, or make links to them, with the"
+            " numbers 000, 001 and so on in the right order."
         )
-        remedy = "Rename them, or make links to them, with the numbers 000, 001 and so on in the right order."
         raise ArgumentError("source", f"the pattern {files.source}", "files in one order", remedy, sentence=sentence)
     return open_stack(files.paths, series)
 

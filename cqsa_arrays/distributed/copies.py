@@ -27,9 +27,10 @@ from ..storage.kinds.labelled import pandas_index
 from ..storage.libraries.dask_arrays import computed_in_caller, computing_with, dask_array_in, with_kept_locks
 from ..storage.libraries.sliced import SLICE_ERRORS, element_type, may_have_masked_elements
 from ..storage.lookup.file_state import state_at
-from ..storage.metadata.conventions import library_of
+from ..storage.metadata.conventions import library_of, missing_marks
 from ..storage.metadata.coordinate_variable import TEXT, Variable, omitted_on_error
-from ..storage.metadata.encoding import marks_for_copy
+from ..storage.metadata.encoding import Encoding
+from ..storage.metadata.shown_numbers import input_encoding
 from ..storage.writing.creation import no_room_error
 from ..storage.zarr.store import ZARR_METADATA, metadata_file
 from ..system.disks import rename_folder, require_free_space
@@ -195,7 +196,8 @@ def _copy(
         lazy = lazy.rechunk(lazy.chunksize)  # Zarr needs equal blocks
         new = _create(array, dtype, argument, temporary, lazy.chunksize)
         old = _comparable_array(store, name, new)
-        write = partial(_write_block, new=new, old=old, argument=argument)
+        encoding = input_encoding(array, dtype, argument)
+        write = partial(_write_block, new=new, old=old, argument=argument, encoding=encoding)
         # Each block is written by a task, whose result is one boolean: whether it differs from ``old``.
         meta = np.empty((0,) * lazy.ndim, bool)
         task_name = f"cqsa-copy-{secrets.token_hex(16)}"
@@ -239,8 +241,9 @@ def _comparable_array(store: str, name: str, new: Any) -> Any:
     if not metadata_file(store, name):
         return None
     old = zarr.open_array(os.path.join(store, name), mode="r")
-    # The name of the store covers the coordinates, which the copies of earlier releases do not list.
-    old_attributes, new_attributes = ({**array.attrs, "coordinates": ""} for array in (old, new))
+    # The name of the store covers the coordinates, which the copies of earlier releases do not list. Those of 0.11 have
+    # an attribute nodata.
+    old_attributes, new_attributes = ({**array.attrs, "coordinates": "", "nodata": ""} for array in (old, new))
     is_alike = (old.shape, old.dtype, old_attributes) == (new.shape, new.dtype, new_attributes)
     return old if is_alike else None
 
@@ -249,7 +252,7 @@ def _create(array: Any, dtype: np.dtype, argument: str, store: str, chunks: tupl
     """Return an empty Zarr array like ``array``, with its names and coordinates."""
     import zarr
 
-    marks = marks_for_copy(array, dtype, argument)
+    marks = missing_marks(array, argument)
     attributes: dict[str, Any] = {key: np.asarray(mark).tolist() for key, mark in marks.items()}
     if dtype == BFLOAT16:  # Zarr has no such type
         dtype = np.dtype(np.uint16)
@@ -298,10 +301,14 @@ def _write_labels(store: str, name: str, labels: np.ndarray, levels: Sequence[An
     stored[:] = labels if are_numbers else np.array(list(map(str, labels)), object)
 
 
-def _write_block(block: Any, *, new: Any, old: Any, argument: str, block_info: Any = None) -> np.ndarray:
+def _write_block(
+    block: Any, *, new: Any, old: Any, argument: str, encoding: Encoding | None, block_info: Any = None
+) -> np.ndarray:
     """Write a block to the Zarr array ``new``, and return whether ``old`` has other bytes there."""
     where = tuple(slice(*ends) for ends in block_info[0]["array-location"])
     values = describe_argument(block, argument).values()  # Zarr would drop a mask
+    if encoding is not None and encoding.doubts:  # the copy has no way to refuse them
+        encoding.as_floats().decoded(values, argument)
     values = values.view(np.uint16) if values.dtype == BFLOAT16 else values.astype(new.dtype, copy=False)
     new[where] = values
     differs = old is None or old[where].tobytes() != values.tobytes()
