@@ -10,7 +10,7 @@ import copy
 import weakref
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -42,7 +42,6 @@ from .scores import checked_bias
 from .skipping import possible_first_pass
 from .whole_call import InputKey, WholeCall, WholeStep, attention_kernel
 
-T = TypeVar("T")
 # The entries of one loop, and of all. A full cache is emptied.
 MAX_STEPS = 64
 MAX_CALLS = 1024
@@ -210,7 +209,7 @@ def _shared_copy(held: object, description: CallDescription) -> Any:
     return duplicate
 
 
-def cached_check(check: Callable[..., T], request: Request, *flags: bool) -> T:
+def cached_check[T](check: Callable[..., T], request: Request, *flags: bool) -> T:
     """Return ``check(request, *flags)``, for an operation that must open its inputs before it can describe its call.
 
     ``check`` may not read elements, and its result may not refer to arrays.

@@ -7,18 +7,15 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, fields
 from functools import wraps
 from inspect import signature
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from ..system.pickles import named_options
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # Settings that users look for among the options, but that the operations take themselves.
 _CALL_KEYWORDS = ("memory", "device", "out", "dtype", "layout", "score", "scale", "mask", "causal")
 
 
-def _with_call_advice(cls: type[T]) -> type[T]:
+def _with_call_advice[T](cls: type[T]) -> type[T]:
     """Decorate ``Options``. Its TypeError for a keyword of the operations says where that goes."""
     set_fields = vars(cls)["__init__"]
 
@@ -182,7 +179,7 @@ class Options:
 DEFAULTS = Options()
 
 
-def with_option_advice(function: Callable[P, T]) -> Callable[P, T]:
+def with_option_advice[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function that takes ``options``. Its TypeError for a keyword of ``Options`` or PyTorch has a hint."""
 
     @wraps(function)

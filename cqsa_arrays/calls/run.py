@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ..durable import Ended, Share, Stop
 from ..durable.records.call_record import is_unfinished
@@ -62,7 +62,6 @@ from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_ski
 from .whole_call import plan_whole
 
 logger = logging.getLogger("cqsa_arrays")
-T = TypeVar("T")
 
 
 @warns_of_lost_threads
@@ -127,7 +126,7 @@ def _run_plain(jobs: list[Job], request: Request, opened: ExitStack) -> dict[str
     return _with_given_arrays(request, jobs, results)
 
 
-def _run_or_leave_gpu(
+def _run_or_leave_gpu[T](
     run: Callable[[list[Job]], T], request: Request, first: Pass, jobs: list[Job], opened: ExitStack
 ) -> T:
     """Return ``run(jobs)``. If the system refuses the means to copy to the GPU, the CPU may begin the call again.

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from ..calls.options import with_option_advice
 from ..calls.request import Request
@@ -15,21 +15,19 @@ from ..calls.run import plan_call, run_call
 from ..planner import Plan
 from ..system.untraced import untraced
 
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result", covariant=True)
-Array: TypeAlias = Any
+type Array = Any
 """An array of the caller's library, such as NumPy, CuPy or xarray, or a ``DiskArray`` if ``out`` is a path."""
 
 
 @dataclass(frozen=True, slots=True)
-class Call(Generic[Result]):
+class Call[Result]:
     """A call that will return a ``Result``. ``result_of`` builds it from the output arrays, which it gets by name."""
 
     request: Request
     result_of: Callable[[Mapping[str, Any]], Result] = returned
 
 
-class Operation(Protocol[Arguments, Result]):
+class Operation[**Arguments, Result](Protocol):
     """A public function. ``plan`` takes the same arguments, and returns the plan of each of its passes.
 
     ``request`` returns the call without running it. The decorator ``operation`` below implements all three methods.
@@ -42,7 +40,9 @@ class Operation(Protocol[Arguments, Result]):
     def request(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Request: ...
 
 
-def operation(describe: Callable[Arguments, Call[Result] | Request]) -> Operation[Arguments, Result]:
+def operation[**Arguments, Result](
+    describe: Callable[Arguments, Call[Result] | Request],
+) -> Operation[Arguments, Result]:
     """Return the function that runs the call that ``describe`` returns, with its name, arguments and docstring.
 
     If ``describe`` returns a ``Call[Array]``, that function returns an ``Array``. A ``Request`` stands for its call.

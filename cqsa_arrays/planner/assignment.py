@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar, overload
+from typing import overload
 
 import numpy as np
 
 from ..system.arithmetic import ceil_div
 
-Numbers = TypeVar("Numbers", int, np.ndarray)
 # The values of ``Plan.deal``. Jobs of formats 1 and 3 keep the cyclic one: task t of group g goes to lane t + g.
 BALANCED = "balanced"
 CYCLIC = "cyclic"
@@ -86,7 +85,7 @@ class Assignment:
         """
         return self.lanes // math.gcd(self.lanes, self.tasks)
 
-    def first_lane(self, group: Numbers) -> Numbers:
+    def first_lane[Numbers: (int, np.ndarray)](self, group: Numbers) -> Numbers:
         """Return the lane that gets the first task of group number ``group``."""
         if self.cyclic:
             return group % self.lanes

@@ -6,14 +6,12 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..system.arithmetic import ceil_div
-
-AnyInteger = TypeVar("AnyInteger", int, NDArray[np.int64])
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -94,7 +92,7 @@ class Cut:
         border_tiles = tiles * np.stack([indices, indices + 1]).astype(np.int64) // self.parts
         return np.minimum(border_tiles * self.tile, self.tokens)
 
-    def index_of(self, token: AnyInteger) -> AnyInteger:
+    def index_of[AnyInteger: (int, NDArray[np.int64])](self, token: AnyInteger) -> AnyInteger:
         """Return the index of the chunk that holds ``token``, which may be an array."""
         tiles = max(1, ceil_div(self.tokens, self.tile))
         # Chunk i begins at tile tiles * i // parts; of the chunks that begin at one tile, only the last is not empty.

@@ -8,14 +8,10 @@ import pkgutil
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from ..system.library_internals import dask_with_kept_locks
 from ..system.pickles import defaults_for_new_fields
-
-P = ParamSpec("P")
-T = TypeVar("T")
-Class = TypeVar("Class", bound=type)
 
 # The attributes beside its fields that belong to the meaning of a mask or bias.
 _ATTACHMENTS = ("_label_recipe", "_causal_offsets")
@@ -113,7 +109,7 @@ def attachments_of(value: object) -> dict[str, Any]:
     return {name: vars(value)[name] for name in _ATTACHMENTS if name in vars(value)}
 
 
-def pickles_attachments(cls: Class) -> Class:
+def pickles_attachments[Class: type](cls: Class) -> Class:
     """Decorate a frozen dataclass with slots, whose copies and pickles would have only its fields."""
 
     def get_state(self: Any) -> list[Any] | tuple[list[Any], dict[str, Any]]:
@@ -136,7 +132,7 @@ def _as_given(value: Any, argument: str) -> Any:
     return value
 
 
-def keeps_labels(
+def keeps_labels[**P, T](
     *, by_position: bool = False, snapshot: Callable[[Any, str], Any] = _as_given, **partners: tuple[str, ...]
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Attach a Recipe to a function's result if an argument has one, or has labels and ``partners`` are named.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,8 +17,6 @@ from ..system.workers import reusable_workers
 from .table_decay import Classes
 from .token_tables import TokenTables
 
-T = TypeVar("T")
-R = TypeVar("R")
 Head = tuple[int, int]  # a batch entry and a head
 # The temporary arrays of a thread take at most this many slices.
 TEMPORARY_SLICES = 12
@@ -70,7 +68,7 @@ class Resources:
         blocks_per_thread = ceil_div(tokens, block_tokens * self.threads)
         return [each_block(share, block_tokens) for share in Range(0, tokens).split(blocks_per_thread * block_tokens)]
 
-    def map(self, work: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    def map[T, R](self, work: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Return ``work(item)`` of each item, in order. Infinite bounds are expected, so NumPy does not warn."""
         numbered = list(enumerate(items))
         results: dict[int, R] = {}

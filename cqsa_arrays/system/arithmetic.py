@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from fractions import Fraction
 
     from numpy.typing import NDArray
 
-Integers = TypeVar("Integers", int, "NDArray[Any]")
 
-
-def ceil_div(dividend: Integers, divisor: int | Fraction) -> Integers:
+def ceil_div[Integers: (int, "NDArray[Any]")](dividend: Integers, divisor: int | Fraction) -> Integers:
     """Return ``dividend / divisor``, rounded up. A NumPy dividend must have a signed type."""
     return -(-dividend // divisor)
 
 
-def round_up(number: Integers, unit: int) -> Integers:
+def round_up[Integers: (int, "NDArray[Any]")](number: Integers, unit: int) -> Integers:
     """Return the smallest multiple of the positive ``unit`` that is at least ``number``."""
     return ceil_div(number, unit) * unit

@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class lazy_attribute(Generic[T]):
-    """``functools.cached_property`` as Python 3.12 has it.
-
-    In Python 3.11 it has one lock for all instances. If a process forks while another thread holds the lock, the child
-    can never acquire it. Here two threads may both compute the value, and one of the two values is kept.
-    """
+class lazy_attribute[T]:
+    """Like ``functools.cached_property``, but threads that race get one value, and mypy lets it override a field."""
 
     def __init__(self, compute: Callable[[Any], T]) -> None:
         self._compute = compute
@@ -29,7 +23,7 @@ class lazy_attribute(Generic[T]):
 _PLAN_CACHES: list[Any] = []
 
 
-def plan_cache(maxsize: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
+def plan_cache[T](maxsize: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
     """``functools.lru_cache`` for a function whose arguments hold a mask, a score or a problem."""
 
     def decorate(function: Callable[..., T]) -> Callable[..., T]:

@@ -16,18 +16,17 @@ from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
 from importlib.util import resolve_name
-from typing import Any, TypeVar
+from typing import Any
 
 from .compile_time import compiling
 from .platforms import host
 
-Answer = TypeVar("Answer")
 # Held during every load, and during a fork.
 _LOADING = threading.RLock()
 host.at_fork(before=_LOADING.acquire, after_in_parent=_LOADING.release, after_in_child=_LOADING.release)
 
 
-def once(load: Callable[..., Answer]) -> Callable[..., Answer]:
+def once[Answer](load: Callable[..., Answer]) -> Callable[..., Answer]:
     """Wrap ``load`` so that it runs once for the same arguments, one call at a time. Later calls take no lock."""
     cached = cache(load)
 

@@ -247,7 +247,7 @@ def dask_task_parts(array: Any) -> Iterator[Any]:
     for layer in _dask_layers(array).values():
         if hasattr(layer, "indices"):  # one task stands for all chunks
             constants = [argument for argument, index in layer.indices if index is None]
-            yield from _parts_of([_task_of_all_chunks(layer), constants])
+            yield from _parts_of([layer.task, constants])
         elif layer.is_materialized():
             tasks = {(_name_of(key), type(task)): task for key, task in layer.items()}  # an alias may have its name
             yield from _parts_of(list(tasks.values()))
@@ -301,12 +301,8 @@ def _token_of(layer: Any) -> str:
     from dask.base import tokenize
 
     if hasattr(layer, "indices"):
-        return tokenize(_task_of_all_chunks(layer), layer.indices, layer.output_indices, layer.io_deps)
+        return tokenize(layer.task, layer.indices, layer.output_indices, layer.io_deps)
     return tokenize(dict(layer))
-
-
-def _task_of_all_chunks(layer: Any) -> Any:
-    return layer.task if hasattr(layer, "task") else layer.dsk  # before Dask 2024.12
 
 
 def dask_shared_elements(array: Any, axis: int, indices: Iterable[int]) -> float:
@@ -426,7 +422,7 @@ def _is_locked_read(layer: Any) -> bool:
 
 
 def _has_lock_keyword(task: Any) -> bool:
-    """Whether ``task`` is a read of ``from_array`` with a lock. False before Dask 2025.1, which does not drop it."""
+    """Whether ``task`` is a read of ``from_array`` with a lock."""
     if getattr(task, "func", None) not in _dask_getters():
         return False
     return task.kwargs.keys() == {"asarray", "lock"} and bool(task.kwargs["lock"])

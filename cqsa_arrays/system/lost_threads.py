@@ -6,13 +6,9 @@ import threading
 from collections.abc import Callable
 from functools import wraps
 from time import monotonic
-from typing import ParamSpec, TypeVar
 
 from .library_internals import holds_h5py_lock
 from .warn_once import warn_once
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # A shorter call loses too little time to be worth a warning.
 QUIET_S = 1.0
@@ -28,7 +24,7 @@ class _Call(threading.local):
 _call = _Call()
 
 
-def warns_of_lost_threads(function: Callable[P, T]) -> Callable[P, T]:
+def warns_of_lost_threads[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Return ``function`` as a call that warns if it has lost its threads and runs for more than QUIET_S."""
 
     @wraps(function)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import llvmlite
 import numpy as np
@@ -24,7 +24,6 @@ from .platforms import host
 from .waits import result_of
 from .workers import Pool
 
-T = TypeVar("T")
 logger = logging.getLogger("cqsa_arrays")
 # Memory that LLVM needs to load and to compile a function. If the system refuses it memory, LLVM ends the process, so
 # this much is checked first.
@@ -99,7 +98,7 @@ def optimized(module: ir.Module, machine: Any) -> Any:
     return parsed
 
 
-def in_compiler_thread(load: Callable[[], T]) -> T:
+def in_compiler_thread[T](load: Callable[[], T]) -> T:
     """Return ``load()``, run in a thread with a large stack. Raises MemoryError if LLVM would run out of memory.
 
     In the main thread, a callback or finalizer of llvmlite would discard the exception that a signal raises.

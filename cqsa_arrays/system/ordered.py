@@ -7,15 +7,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from itertools import count, islice
-from typing import TypeVar
 
 from .limits import machine_bytes, processors, room_bytes
 from .platforms import host
 from .waits import result_of
 from .workers import Pool
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 MAX_BYTES = 512 << 20
 """Memory for the items in flight."""
@@ -34,7 +30,7 @@ def threads_for(item_bytes: int) -> int:
     return max(1, threads)
 
 
-def in_order(
+def in_order[Item, Result](
     items: Iterable[Item], compute: Callable[[Item], Result], take: Callable[[Item, Result], None], threads: int
 ) -> None:
     """Call ``take(item, compute(item))`` for each item. Only ``compute`` runs in other threads.
@@ -63,7 +59,7 @@ def in_order(
         pool.close(cancel=True)
 
 
-def results_in_order(futures: Iterator[Future[Result]], ahead: int) -> Iterator[Result]:
+def results_in_order[Result](futures: Iterator[Future[Result]], ahead: int) -> Iterator[Result]:
     """Yield the result of each future in order, while at most ``ahead`` later ones have been started.
 
     ``futures`` must be lazy: taking a future from it starts the work.

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import MISSING, Field, fields
-from typing import Any, TypeVar
-
-Class = TypeVar("Class", bound=type)
+from typing import Any
 
 # The releases pickled ``Options`` as a list of values in this order. Release dc534db lacks _LATER_OPTIONS.
 _OPTIONS = (
@@ -27,7 +25,7 @@ def named_options(state: dict[str, Any] | list[Any]) -> dict[str, Any]:
     return {_RENAMED_OPTIONS.get(name, name): value for name, value in state.items()}
 
 
-def defaults_for_new_fields(cls: Class) -> Class:
+def defaults_for_new_fields[Class: type](cls: Class) -> Class:
     """Decorate a frozen dataclass with slots, whose pickle is a list of values. New fields go last, with a default."""
 
     def set_state(self: Any, state: list[Any]) -> None:
@@ -37,7 +35,7 @@ def defaults_for_new_fields(cls: Class) -> Class:
     return cls
 
 
-def defaults_for_new_base_fields(cls: Class) -> Class:
+def defaults_for_new_base_fields[Class: type](cls: Class) -> Class:
     """Decorate a subclass that adds one field to a class with ``defaults_for_new_fields``. Its value is the last."""
 
     def set_state(self: Any, state: list[Any]) -> None:
@@ -56,7 +54,7 @@ def _set_fields(instance: object, declared: Sequence[Field[Any]], values: list[A
         object.__setattr__(instance, field.name, field.default if is_new else values[index])
 
 
-def without_stored_bytes(cls: Class) -> Class:
+def without_stored_bytes[Class: type](cls: Class) -> Class:
     """Decorate ``StoredArray``, so that it reads the pickles of release dc534db, which have 14 fields.
 
     Since then, the ninth field was removed, and two fields were inserted before the last.

@@ -9,15 +9,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from .library_internals import torch_has_compiler, torch_mark_disabled, torch_skip_code
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def untraced(function: Callable[P, T]) -> Callable[P, T]:
+def untraced[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Return a public ``function`` that runs as ordinary Python, also if a function of ``torch.compile`` calls it."""
     disabled: Callable[P, T] | None = None
 
@@ -34,7 +31,7 @@ def untraced(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-def _disable(function: Callable[P, T], wrapper: Callable[P, T]) -> Callable[P, T]:
+def _disable[**P, T](function: Callable[P, T], wrapper: Callable[P, T]) -> Callable[P, T]:
     torch: Any = sys.modules["torch"]
     # All wrappers share their code, which would be compiled for each call until PyTorch warns of too many versions.
     torch_skip_code(torch, wrapper)

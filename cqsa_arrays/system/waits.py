@@ -10,9 +10,8 @@ from collections.abc import Callable, Collection
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 WAKE_S = 0.2
 
 
@@ -30,7 +29,7 @@ def wait_for_all(futures: Collection[Future[Any]]) -> None:
             return
 
 
-def result_of(future: Future[T]) -> T:
+def result_of[T](future: Future[T]) -> T:
     """Like ``future.result()``."""
     while not future.done():
         # Only the wait can time out here. An error of the work is returned, and ``result`` raises it below.
@@ -39,7 +38,7 @@ def result_of(future: Future[T]) -> T:
     return future.result()
 
 
-def next_of(queue: SimpleQueue[T]) -> T:
+def next_of[T](queue: SimpleQueue[T]) -> T:
     """Like ``queue.get()``."""
     while True:
         with suppress(Empty):

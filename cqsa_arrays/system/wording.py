@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import FunctionType, GeneratorType
-from typing import TypeAlias
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +101,7 @@ class Phrase:
         return "".join(spell(part) if isinstance(part, Named) else str(part) for part in parts)
 
 
-Named: TypeAlias = Choice | Call | Advice
+Named = Choice | Call | Advice  # no type statement, which isinstance would refuse
 _PART_TYPES = (str, Choice, Call, Advice, Phrase)
 
 _BUILTIN_TYPES = {

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from .errors import is_refused_thread, thread_error
 from .gpu_scope import stay_on_next_gpu
@@ -19,7 +19,6 @@ from .lost_threads import note_lost_threads
 from .platforms import host
 from .trace import span
 
-T = TypeVar("T")
 # Stack size of a thread in glibc, unless ``ulimit -s`` changes it.
 DEFAULT_STACK_BYTES = 8 << 20
 
@@ -153,7 +152,7 @@ class Pool:
         self._has_thread = False
         self._closed = False
 
-    def submit(self, work: Callable[..., T], *arguments: Any, by_caller: bool = True) -> Future[T]:
+    def submit[T](self, work: Callable[..., T], *arguments: Any, by_caller: bool = True) -> Future[T]:
         """Run ``work(*arguments)`` once, in one of the threads or in the caller.
 
         If ``by_caller`` is false, a refused thread raises ThreadError instead, and the work does not run. Raises
@@ -208,7 +207,7 @@ class Pool:
         self._executor.shutdown(cancel_futures=cancel)
 
 
-def _run(call: Callable[[], T], future: Future[T]) -> None:
+def _run[T](call: Callable[[], T], future: Future[T]) -> None:
     """Give ``future`` the result or the error of ``call``, unless it has been cancelled."""
     if not future.set_running_or_notify_cancel():
         return
@@ -219,7 +218,7 @@ def _run(call: Callable[[], T], future: Future[T]) -> None:
         del future  # the error refers to this frame, and a cycle would keep its arrays until it is collected
 
 
-def _run_in_caller(call: Callable[[], T]) -> Future[T]:
+def _run_in_caller[T](call: Callable[[], T]) -> Future[T]:
     """Return a future with the result or the error of ``call``. An interrupt is raised at once."""
     future: Future[T] = Future()
     try:
@@ -238,11 +237,11 @@ class Workers:
         self.pool = Pool(threads, name)
         self._drop_flag = _DropFlag()
 
-    def run(self, items: Iterable[T], work: Callable[[T], None]) -> None:
+    def run[T](self, items: Iterable[T], work: Callable[[T], None]) -> None:
         """Call ``work(item)`` for every item. Returns when all are done, or raises, as ``Batch.wait`` does."""
         self.start(items, work).wait()
 
-    def start(self, items: Iterable[T], work: Callable[[T], None], then: Callable[[], None] = lambda: None) -> Batch:
+    def start[T](self, items: Iterable[T], work: Callable[[T], None], then: Callable[[], None] = lambda: None) -> Batch:
         """Start ``work(item)`` for every item, after those of earlier calls. The last thread then calls ``then()``."""
         waiting = deque(items)
         if self._drop_flag.is_set:  # it stays set for the earlier batches

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from ..durable import KnownInput
 from ..durable.provenance.earlier_columns import broadcast_column
@@ -20,11 +20,10 @@ from .error_report import ErrorReport
 from .outputs_report import OutputsReport
 from .tolerance import Report
 
-AnyReport = TypeVar("AnyReport", bound=Report)
 _HAS_CHANGED = "an input has changed"
 
 
-def with_input_note(
+def with_input_note[AnyReport: Report](
     report: AnyReport, records: Mapping[str, KnownInput], arrays: Mapping[str, Any], result: str, written_ns: int | None
 ) -> AnyReport:
     """Return a failed ``report`` with a note on the ``arrays`` that have other hashes than recorded, or are newer.

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 from ..system.units import counted
-
-Errors = TypeVar("Errors", bound=Any)  # an ErrorReport or OutputErrors
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +51,7 @@ def coverage_of(rows: int, elements: int, shared_nans: int) -> Coverage:
     return Coverage(rows, rows, shared_nans, only_nan=0 < elements == shared_nans)
 
 
-def out_of(errors: Errors, total_rows: int) -> Errors:
+def out_of[Errors: Any](errors: Errors, total_rows: int) -> Errors:
     """Return the ``errors`` of some rows, as those of a sample of an array that has ``total_rows``."""
     return replace(errors, coverage=replace(errors.coverage, total_rows=total_rows))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from ..storage.grids.naming import grid_dimensions
 from ..storage.grids.patches import Patches
@@ -14,10 +14,8 @@ from .output_differences import OutputComparison
 from .outputs_report import OutputsReport
 from .tolerance import Report
 
-AnyReport = TypeVar("AnyReport", bound=Report)
 
-
-def with_grid(report: AnyReport, rows: object) -> AnyReport:
+def with_grid[AnyReport: Report](report: AnyReport, rows: object) -> AnyReport:
     """Return ``report`` with the grid of its ``rows`` if these are patches, so that its text names cells."""
     if not isinstance(rows, Patches):
         return report

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 
@@ -29,7 +28,6 @@ MAX_ATTEMPTS = 100
 # Time to wait for a job that is about to end.
 ENDING_S = 0.05
 
-T = TypeVar("T")
 # Takes a lane, some of its places and a number of rows for each. Returns the places to check, with their rows.
 PlaceChoice = Callable[[SavedLane, Sequence[Place], int], list[tuple[Place, np.ndarray]]]
 
@@ -49,7 +47,7 @@ class LaneSampler:
         require_findings(folder, require_job(folder), job.plan)
         return cls(job, SavedJob.of(path, partial(plan_of, job)), np.random.default_rng(seed))
 
-    def read_lanes(self, read: Callable[[SavedLane], list[T]]) -> tuple[int, list[T]]:
+    def read_lanes[T](self, read: Callable[[SavedLane], list[T]]) -> tuple[int, list[T]]:
         """Call ``read`` on at most ``MAX_LANES`` lanes.
 
         Return the number of all lanes that have a commit, and the joined results of ``read``.
@@ -65,7 +63,7 @@ class LaneSampler:
             chosen = sorted(self.rng.choice(lanes, MAX_LANES, replace=False).tolist())
         return len(lanes), [item for lane in chosen for item in self._read_lane(lane, listing, read)]
 
-    def _read_lane(self, number: int, listing: Listing | None, read: Callable[[SavedLane], list[T]]) -> list[T]:
+    def _read_lane[T](self, number: int, listing: Listing | None, read: Callable[[SavedLane], list[T]]) -> list[T]:
         """Call ``read`` on the last commit of a lane.
 
         ``listing`` holds the commits that were listed earlier. With None, they are listed now.

@@ -20,7 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from numbers import Real
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import ml_dtypes
 import numpy as np
@@ -43,7 +43,7 @@ _ROW_FACTOR = 10.0
 UNDETERMINED = 1e-2
 """Largest relative change by rounded scores at which a row is still determined."""
 
-Verdict: TypeAlias = Literal["passed", "undetermined", "failed"]
+type Verdict = Literal["passed", "undetermined", "failed"]
 
 HEADINGS: dict[Verdict, str] = {"passed": "PASSED", "undetermined": "UNDETERMINED", "failed": "FAILED"}
 

@@ -186,12 +186,10 @@ def test_no_lock_of_numba_llvm_or_tqdm_is_taken_by_a_call(tmp_path) -> None:
 
 
 OURS = """
-from cqsa_arrays.cover import CqsCover
 from cqsa_arrays.engine import progress
 
 bar = progress._bar_class()
-locks = [bar.get_lock()] + [p.lock for p in vars(CqsCover).values() if hasattr(p, "lock")]  # of functools, in 3.11
-with_held(*locks)
+with_held(bar.get_lock())
 cqs, silent = cqsa.Options(cover="cqs", chunks=7), cqsa.Options(progress=True)
 print(in_child(lambda: np.allclose(cqsa.attention(x, x, x, options=cqs), expected, atol=1e-6)))
 print(in_child(lambda: right() and cqsa.attention(x, x, x, options=silent) is not None))

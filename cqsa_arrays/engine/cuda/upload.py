@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import cupy
 
@@ -15,8 +15,6 @@ from ...system.workers import Batch, Workers
 from .arena import StagingPool
 from .copy_threads import CopyThreads
 from .transfer import BlockCopy, CopyRequest
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
@@ -95,7 +93,7 @@ class UploadPipeline:
         for upload in uploads:
             upload.slot.pending = partial(self.copy_threads.wait, request)
 
-    def read(self, slot: Slot, parts: Iterable[T], read_part: Callable[[T], None]) -> None:
+    def read[T](self, slot: Slot, parts: Iterable[T], read_part: Callable[[T], None]) -> None:
         """Have readers call ``read_part`` for every part of a block; each call puts its copies on the copy stream."""
         assert self.readers is not None, "blocks that Python reads need reader threads"
         # It refers neither to the slot nor to this object. The collector would free a cycle late, and in any thread.

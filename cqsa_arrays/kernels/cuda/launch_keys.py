@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol, Self
 
 from ...scoring.masking.base import Mask
 from ...scoring.ranges import Range
-
-Block = TypeVar("Block", bound="_Divisible")
 
 
 class _Divisible(Protocol):
     @property
     def tokens(self) -> Range: ...
 
-    def part(self: Block, tokens: Range) -> Block: ...
+    def part(self, tokens: Range) -> Self: ...
 
 
-def keys_of_launches(
+def keys_of_launches[Block: "_Divisible"](
     blocks: Sequence[Block], mask: Mask, rows: Range, *, max_pieces: int, max_keys: int | None
 ) -> list[Sequence[Block]]:
     """Return the pieces of ``blocks`` for each launch: at most ``max_pieces``, with at most ``max_keys`` keys in all.

@@ -68,7 +68,7 @@ class Table:
 
     def _finish(self) -> None:
         """Fill the padding, and set ``is_finite``, the hash, and the ``extremes`` of the finite numbers."""
-        self.extremes = self.numbers.min(), self.numbers.max()
+        self.extremes: tuple[float, float] = self.numbers.min(), self.numbers.max()
         self.is_finite = all(map(math.isfinite, self.extremes))
         if not self.is_finite:
             for part in self.slices():

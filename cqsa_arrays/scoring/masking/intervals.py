@@ -7,7 +7,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import chain, pairwise
-from typing import Any, ClassVar, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,6 @@ from .base import ANY, FAR, IntervalMask, Mask, Sizes, joined
 from .table_records import read_table
 from .tables import END, Table
 
-T = TypeVar("T")
 # A mask of several layers keeps at most this many of its counts and lists of runs, and only lists up to this length.
 MAX_ANSWERS = 16
 # A long table keeps the runs of each block of this many pieces.
@@ -267,7 +266,7 @@ class Layers(Mask):
     def _answers(self) -> dict[Hashable, Any]:
         return {}
 
-    def _answer(self, function: Callable[..., T], *ranges: Range) -> T:
+    def _answer[T](self, function: Callable[..., T], *ranges: Range) -> T:
         """Return ``function(tables, *ranges)``. Recent results are kept: each run of a plan asks for the same ones."""
         cache_key = function, *ranges
         answer = self._answers.get(cache_key)  # one look-up, because another thread may clear the cache

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -23,9 +23,6 @@ from ..opening.named import Opener
 from ..opening.references import parse_reference
 from .meanings import is_stored
 from .pairing import Axis, axes_of
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _UNLABELLED = frozenset((int, float, type(None), list, tuple, np.ndarray))
 
@@ -105,14 +102,14 @@ def _opened(values: Any, argument: str) -> Any:
     return values
 
 
-def with_file_labels(operand: T, parameters: list[Parameter]) -> T:
+def with_file_labels[T](operand: T, parameters: list[Parameter]) -> T:
     """Return a mask or score like ``operand``, for which a call checks the labels of these ``parameters``."""
     result = copy.copy(operand)
     vars(result)["_label_recipe"] = Recipe(with_file_labels, {"operand": operand, "parameters": parameters}, {})
     return result
 
 
-def keeps_all_labels(**settings: Any) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def keeps_all_labels[**P, T](**settings: Any) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Like ``keeps_labels``, but also for the arguments in files. Their labels are compared, and reorder nothing."""
     partners = {name: value for name, value in settings.items() if isinstance(value, tuple)}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -26,7 +26,6 @@ LETTERS = "The letters stand for the batch (b), the heads (h), the tokens (n) an
 _AXIS_NAMES = {"b": "batch", "h": "heads", "n": "tokens", "d": "head_dim"}
 
 Shape4 = tuple[int, int, int, int]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +106,7 @@ class Layout:
                 raise ArgumentError("layout", found, expected, "Use 'bhnd' or 'bnhd'.", sentence=sentence)
         return self.order(logical_shape)
 
-    def order(self, values: tuple[T, T, T, T]) -> tuple[T, ...]:
+    def order[T](self, values: tuple[T, T, T, T]) -> tuple[T, ...]:
         """Reorder ``values``, one per logical axis, to this layout. Drops those of axes that it leaves out.
 
         >>> Layout("nhd").order((0, 3, 5, 0))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
 from itertools import accumulate, product
-from typing import Generic, NamedTuple, Self, TypeVar, cast
+from typing import NamedTuple, Self, cast
 
 import numpy as np
 
@@ -48,8 +48,6 @@ BOX_COPIES = 3
 SPARE_CHUNK_COPIES = 3
 # Columns of a virtual dataset that are gathered at once. With fewer, opening its sources would take most of the time.
 GATHERED_COLUMNS = 1 << 16
-
-S = TypeVar("S", bound=Source)
 
 
 class PartsInput(Source):
@@ -106,7 +104,7 @@ class PartPiece(NamedTuple):
     in_request: slice  # counted from the first index that was asked for
 
 
-class _OpenPart(Generic[S]):
+class _OpenPart[S: Source]:
     """The open ``source`` of a part, and the number of reads that use it."""
 
     def __init__(self, source: S) -> None:
@@ -118,7 +116,7 @@ class _OpenPart(Generic[S]):
         return mapped(self.source)
 
 
-class _OpenParts(Generic[S]):
+class _OpenParts[S: Source]:
     """The open sources of the parts. The least recently used ones are closed. Any thread may use it."""
 
     def __init__(self, files: PartFiles, open_source: Callable[[StoredArray], S], max_open: int) -> None:
@@ -188,7 +186,7 @@ class _OpenParts(Generic[S]):
             source.close()
 
 
-class JoinedInput(PartsInput, Generic[S]):
+class JoinedInput[S: Source](PartsInput):
     """Parts that follow each other along one axis. Each is read by its own source, as if it were the only one."""
 
     _mapping: MapSupport

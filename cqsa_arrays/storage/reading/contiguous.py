@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from copy import copy
-from typing import Self, TypeVar
+from typing import Self
 
 import numpy as np
 
@@ -30,7 +30,6 @@ MIN_COLUMN_BYTES = 4 << 10
 STAGE_BYTES = SLICE_BYTES // 2
 # The smallest window of a map. It fits in the memory that plans count for each thread.
 MIN_WINDOW_BYTES = 128 << 10
-S = TypeVar("S", bound=Source)
 
 
 def map_support(file: int | str, window_bytes: int) -> MapSupport:
@@ -239,6 +238,6 @@ class TransposedSource(ContiguousSource):
         return self._elements.spans(box, SLICE_BYTES)
 
 
-def mapped(source: S) -> S:
+def mapped[S: Source](source: S) -> S:
     """Return a copy of ``source`` that reads the same open files through a map, if it can."""
     return source.with_map() if source.mapping().window_bytes else source

@@ -14,7 +14,6 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import numpy as np
 
@@ -40,7 +39,6 @@ MAX_SLABS = 4096
 PIECE_BYTES = 256 << 10
 PIECE_TOKENS = 8192
 
-T = TypeVar("T")
 Box = tuple[Range, Range, Range, Range]
 """A range of each logical axis."""
 
@@ -65,7 +63,7 @@ def temporary_file(folder: str | None, disk_share: float = DISK_SHARE) -> tuple[
     return None, 0
 
 
-def for_each_chunk(chunks: Iterable[T], decode: Callable[[T], None], threads: int) -> None:
+def for_each_chunk[T](chunks: Iterable[T], decode: Callable[[T], None], threads: int) -> None:
     """Call ``decode`` for each of the ``chunks``, on this many ``threads``. One thread is the caller itself."""
     if threads == 1:
         for chunk in chunks:

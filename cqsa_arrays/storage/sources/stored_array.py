@@ -12,7 +12,7 @@ import numpy as np
 
 from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
-from ...system.pickles import Class, defaults_for_new_fields, without_stored_bytes
+from ...system.pickles import defaults_for_new_fields, without_stored_bytes
 from ...system.wording import Phrase
 from ..base.layout import Layout, Shape4
 from ..base.placement import Virtual
@@ -58,7 +58,7 @@ def attributes_time_ns(path: str) -> int | None:
         return 0
 
 
-def _with_earlier_types(cls: Class) -> Class:
+def _with_earlier_types[Class: type](cls: Class) -> Class:
     """Decorate ``StoredArray``, so that it reads pickles with a number as ``encoding``."""
     set_state = cls.__setstate__  # type: ignore[attr-defined]
 
