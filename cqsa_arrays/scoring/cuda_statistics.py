@@ -8,7 +8,7 @@ import cupy
 
 _SAW_NO_KEY = """
 template <typename T>
-__device__ bool saw_no_key(T m, T l) { return isinf(m) && m < 0 && l == 0; }
+__device__ bool saw_no_key(T m, T l) { return isinf(m) && m < 0 && l >= 0; }
 """
 
 # Products are rounded before they are added: a fused multiply-add would make the order of a and b matter.

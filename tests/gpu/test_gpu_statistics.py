@@ -51,6 +51,16 @@ def test_every_kind_of_row_agrees_with_the_host(dtype):
         assert found[b.saw_no_key].tobytes() == given[b.saw_no_key].tobytes()
 
 
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_rows_without_keys_from_an_output_file_merge_as_on_the_host(dtype):
+    """A state that is built from /out and /lse has l = 1 in every row."""
+    empty = cqsa.BlockStatistics(np.zeros((1, 2), dtype), np.full(1, -INF, dtype), np.ones(1, dtype))
+    seen = cqsa.BlockStatistics(np.array([[3, 4]], dtype), np.zeros(1, dtype), np.ones(1, dtype))
+    both = on_gpu(empty).merge(on_gpu(empty))
+    assert both.output().get().tolist() == [[0, 0]]
+    assert both.merge(on_gpu(seen)).output().get().tolist() == [[3, 4]]
+
+
 def test_results_go_to_out():
     state, _ = sides("f4")
     there = on_gpu(state)
