@@ -20,7 +20,7 @@ from .storage.libraries.sliced import as_block
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
-_LARGEST = 2.0**64
+_LARGEST = float(np.finfo(np.float64).max)
 # Rounding may move an integer by this share of the usual gap between the integers of its table.
 _MAX_GAP_SHARE = 1e-3
 

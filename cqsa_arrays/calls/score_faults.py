@@ -20,6 +20,10 @@ _ZERO_DISTANCE = (
     " outside the logarithm. If a point must not act on itself, return np.where(squared_distance > 0, score, -np.inf)"
 )
 _NON_FINITE_TABLE = "A table of the score holds NaN or an infinity: replace these entries, or leave out their tokens"
+_ZERO_ENTRY = (
+    "A table by which the score divides holds 0, first at index {}, as the bandwidths of coincident points do: put a"
+    " floor under its entries, as in cqsa.table(np.maximum(values, smallest))"
+)
 _OTHER_CAUSE = "Look for an overflow, a division by 0 or the logarithm of 0 in the score"
 _HIDE_PAIRS = "If such pairs must not count, return -np.inf for them: np.where(is_hidden, -np.inf, score)"
 _OR_MASK = ", or hide them with a mask"
@@ -36,7 +40,8 @@ def nan_score_advice(formula: Node, *, takes_mask: bool = True) -> str:
     True
     """
     arguments = [argument for name in ("log", "sqrt") for _, argument in nodes_of(formula, name)]
-    remedies = []
+    divisors = [table for *_, divisor in nodes_of(formula, "divide") for table in tables_of(divisor)]
+    remedies = [_ZERO_ENTRY.format(np.argmax(table.numbers == 0)) for table in divisors if not table.numbers.all()][:1]
     if not all(table.is_finite for table in tables_of(formula)):
         remedies.append(_NON_FINITE_TABLE)
     if _may_fail_at_positive_distance(formula) and any(map(_may_be_negative, arguments)):

@@ -97,15 +97,18 @@ def test_masked_entries_and_fill_values_are_refused(tmp_path):
     with pytest.raises(cqsa.ArgumentError, match="it contains NaN or fill values"):
         cqsa.table(f"{tmp_path}/radii.h5:/filled")
     assert cqsa.table(f"{tmp_path}/radii.h5:/infinite")[1] == np.inf
-    with pytest.raises(cqsa.ArgumentError, match="found -1e\\+30; expected numbers from"):
-        cqsa.table([np.nan, -1e30, np.inf])
+    assert cqsa.table([np.nan, -1e30, np.inf])[1] == -1e30
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, np.longdouble])
 @pytest.mark.parametrize("sign", [1, -1])
 def test_the_largest_finite_number_is_not_taken_for_infinite(dtype, sign):
+    numbers = np.array([1, sign * np.finfo(dtype).max, np.inf], dtype)
+    if np.finfo(dtype).max <= np.finfo(np.float64).max:
+        assert cqsa.table(numbers)[1] == numbers[1]
+        return
     with pytest.raises(cqsa.ArgumentError, match=r"e\+\d+.*; expected numbers from"):
-        cqsa.table(np.array([1, sign * np.finfo(dtype).max, np.inf], dtype))
+        cqsa.table(numbers)
 
 
 def test_the_fill_values_of_xarray_are_refused(tmp_path):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
+from itertools import product
 
 import numpy as np
 
-from . import integers
+from . import integers, tree
 from .tree import FLOAT32_HUGE, FUNCTIONS, Array, Node, Table, is_beyond_float32, of_tokens, walk
 
 PRODUCT, SQUARE = "product", "squared_distance"
@@ -114,8 +116,10 @@ def needs_float64(node: Node | Table, lengths: Mapping[str, int]) -> bool:
         case float():
             return bool(is_beyond_float32(node))
         case Table():
-            return node.exceeds_float32
+            return bool(is_beyond_float32(np.array(node.magnitudes)).any())
         case ("subtract" | "less" | "less_equal" | "equal", a, b) if _cancels(a, b) or _cancels(b, a):
+            return True
+        case ("add" | "subtract", a, b) if _swamps(a, b) or _swamps(b, a):
             return True
         case ("floor", ("divide", dividend, _)) if _is_long_integer(dividend, lengths):
             return True
@@ -126,8 +130,51 @@ def needs_float64(node: Node | Table, lengths: Mapping[str, int]) -> bool:
     return False
 
 
+def leaves_float32(formula: Node | None) -> bool:
+    """Whether a step of a formula with tables, such as ``h[key] ** 3``, may overflow or underflow in float32."""
+    if formula is None or not tree.tables_of(formula):
+        return False
+    steps: list[float] = []
+    _exponents(formula, steps)
+    return not all(-126 <= exponent < 128 for exponent in steps)
+
+
+def _exponents(node: Node, steps: list[float]) -> list[float]:
+    """Return log2 of the least and the largest magnitude other than 0, and add those of all operations to ``steps``.
+
+    A variable and its multiples, such as ``squared_distance / h[key] ** 2``, have none.
+    """
+    match node:
+        case ("table", _, table):
+            return list(map(math.log2, table.magnitudes))
+        case ("exp", ("multiply", power, ("log", base))):
+            pairs = product(_exponents(power, steps), _exponents(base, steps))
+            exponents = [2 ** min(size, 64) * exponent for size, exponent in pairs]
+        case ("multiply" | "divide" as name, a, b):
+            pairs = product(_exponents(a, steps), _exponents(b, steps))
+            exponents = [first + second if name == "multiply" else first - second for first, second in pairs]
+        case ("sqrt", a):
+            exponents = [exponent / 2 for exponent in _exponents(a, steps)]
+        case (name, *arguments):
+            exponents = [exponent for argument in arguments for exponent in _exponents(argument, steps)]
+            if name in ("exp", "log", "tanh", *tree.PREDICATES):
+                return [0.0]
+        case _:
+            return [math.log2(abs(node))] if isinstance(node, float) and 0 < abs(node) < math.inf else []
+    steps += exponents
+    return [min(exponents), max(exponents)] if exponents else []
+
+
 def _is_long_integer(node: Node, lengths: Mapping[str, int]) -> bool:
     return integers.is_of_indices(node) and integers.magnitude(node, lengths) > 2**24
+
+
+def _swamps(a: Node, b: Node) -> bool:
+    """Whether ``a`` is a table of only large numbers, like a large bias, and ``b`` has the score of the vectors."""
+    if not (isinstance(a, tuple) and a[0] == "table" and tree.variables_of(b) & {PRODUCT, SQUARE}):
+        return False
+    least, largest = a[2].extremes
+    return bool(least > _LARGE or largest < -_LARGE)
 
 
 def _cancels(a: Node, b: Node) -> bool:

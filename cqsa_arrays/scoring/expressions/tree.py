@@ -31,7 +31,7 @@ _FLOAT32_TINY = float(np.finfo("f4").tiny)
 _SLICE_ENTRIES = 1 << 13
 # The attributes of a table that follow from its numbers. Pickles leave them out.
 _DERIVED = (
-    "_buffer", "_copies", "_hash", "extremes", "is_finite", "exceeds_float32", "largest_rounded", "binary", "alias",
+    "_buffer", "_copies", "_hash", "extremes", "is_finite", "magnitudes", "largest_rounded", "binary", "alias",
 )  # fmt: skip
 
 _UFUNCS = (
@@ -68,7 +68,7 @@ class Table:
 
     def _finish(self) -> None:
         """Fill the padding, and set ``is_finite``, the hash, and the ``extremes`` of the finite numbers."""
-        self.extremes = self.numbers.min(), self.numbers.max()
+        self.extremes: tuple[float, float] = self.numbers.min(), self.numbers.max()
         self.is_finite = all(map(math.isfinite, self.extremes))
         if not self.is_finite:
             for part in self.slices():
@@ -175,9 +175,11 @@ class Table:
         return BinaryTable.of(self.numbers, np.dtype(self.stored_dtype).name)
 
     @lazy_attribute
-    def exceeds_float32(self) -> bool:
-        """Whether float32 makes a finite number infinite, or one other than 0 subnormal."""
-        return any(is_beyond_float32(part).any() for part in self.slices())
+    def magnitudes(self) -> tuple[float, float]:
+        """The smallest and the largest magnitude of the finite numbers other than 0, or ones if there is none."""
+        largest = max(map(abs, self.extremes))
+        smallest = min(np.abs(part).min(where=np.abs(part) > 0, initial=largest) for part in self.slices())
+        return (smallest, largest) if largest else (1.0, 1.0)
 
     @lazy_attribute
     def largest_rounded(self) -> float:
