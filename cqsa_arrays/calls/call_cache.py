@@ -27,7 +27,7 @@ from ..scoring.masking.intervals import Full, Pieces
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
 from ..storage.sources.centred import is_wide_integer
-from ..storage.sources.converted import RepeatedHeads
+from ..storage.sources.converted import RepeatedHeads, as_given
 from ..storage.sources.device import with_usual_strides
 from ..storage.sources.inputs import PAIRS, Inputs
 from ..storage.sources.source import MemorySource
@@ -38,7 +38,7 @@ from .call_key import CallDescription, LoopKey, describe_call
 from .large_integers import has_large_integers
 from .masks import is_column, refuse_missing_batch, resolve_mask
 from .request import Pass, Request, Scoring
-from .scores import checked_bias
+from .scores import checked_bias, has_large_bias
 from .skipping import possible_first_pass
 from .whole_call import InputKey, WholeCall, WholeStep, attention_kernel
 
@@ -107,7 +107,7 @@ class _AttentionLoop:
             mask = resolve_mask(request.causal, request.mask, inputs)
         attention = Attention(mask, self.score, checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
         checked = Pass(request, inputs, inputs.q, attention, self.outputs, began=0.0, gpus=self.gpus)
-        if may_depend_on_elements(checked):
+        if may_depend_on_elements(checked) or (attention.bias and has_large_bias(attention, None)):
             return None
         kernel = attention_kernel(checked)
         if kernel is None or kernel.size_bytes > self.checked.call.room_to_grow_bytes:
@@ -168,6 +168,8 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
     for key, described in cached.inputs.items():
         if key.copy_shape is not None:
             sources[key] = described.source(arrays)
+            if key.name == "bias" and has_large_bias(cached.attention, sources[key]):
+                return None
         elif cached.call.gpu is None:
             in_place[key] = described.layout.logical(arrays[key.name])
         else:
@@ -242,6 +244,9 @@ def remember(
         return
     needs_float64 = _float64_check(first, inputs)
     if needs_float64 is not None and needs_float64(description.arrays):
+        return
+    is_widened = first.rows.dtype == np.float64 != as_given(first.rows).dtype
+    if is_widened and has_large_bias(first.attention, first.inputs.bias):  # the next bias may be moderate
         return
     cached = _CachedCall(call, inputs, needs_float64, first.attention)
     _store(description, description.step, cached, description.identified)

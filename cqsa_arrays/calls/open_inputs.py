@@ -25,8 +25,10 @@ from ..storage import Argument, Layout, TokenSource, as_array, describe_argument
 from ..storage.arguments.matching import match_rows, match_transposed_mask
 from ..storage.base.layout import PAIR_INPUTS
 from ..storage.kinds.memory import memory_source
-from ..system.earlier_releases import NO_QUIRKS, Quirks
+from ..storage.sources.converted import as_given
+from ..system.earlier_releases import NO_QUIRKS, Quirks, misread_job_error
 from ..system.errors import ArgumentError
+from ..version import __version__
 from . import arguments, masks, scores
 from .checks.query_columns import refuse_result_as_column
 from .checks.shapes import check_shapes
@@ -43,7 +45,7 @@ from .grids import (
 )
 from .large_integers import with_exact_distances
 from .parts import takes_call_layout
-from .request import Pending, Request, Scoring, earlier_job
+from .request import Pending, Request, Scoring, earlier_job, unfinished_call
 from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.
@@ -227,13 +229,20 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     else:  # a NumPy boolean, or an invalid value
         mask = masks.resolve_mask(request.causal, _FULL, inputs)
 
-    if stored:
-        return request, inputs, stored
-    if request.needs_matching and matched is not given:
+    if not stored and request.needs_matching and matched is not given:
         check_grid_labels(request.arguments, mask)
         check_channel_labels(matched, inputs)
-    distance_bias = scores.checked_bias(request.distance_bias, heads=inputs.q.shape[1])
-    return request, inputs, Attention(mask, score, distance_bias)
+    attention = stored or Attention(mask, score, scores.checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
+
+    if inputs.q.dtype != np.float64 and scores.exceeds_float32(reduction, attention, inputs):
+        record = unfinished_call(request)
+        if record is None or record.problem["q"][1] == "float64":
+            request, wide = _in_float64(request, unpromoted, inputs)
+            bias = inputs.bias and masks.usable_pairs(as_given(inputs.bias), given["bias"], wide)
+            inputs = inputs.updated(**wide.named).updated(bias=bias)
+        elif record.package != __version__ and scores.exceeds_float32(reduction, attention, inputs, counts_mask=False):
+            raise misread_job_error(request.state.call_out or os.fspath(request.out), "its bias or tables need float64")
+    return request, inputs, attention
 
 
 def _pair_argument(array: Argument, name: str, request: Request) -> Argument:

@@ -1,4 +1,4 @@
-"""Check the arguments that say what is computed: score, scale and a bias by distance."""
+"""Check the arguments that say what is computed: score, scale and a bias."""
 
 from __future__ import annotations
 
@@ -12,14 +12,22 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ..engine import Inputs
-from ..scoring.expressions.formula import MAX_ENTRIES, PRODUCT, SQUARE
+from ..planner.reduction import Reduction
+from ..scoring.attention import Attention
+from ..scoring.expressions.formula import MAX_ENTRIES, PRODUCT, SQUARE, leaves_float32
 from ..scoring.expressions.tracing import check_tables, trace
 from ..scoring.expressions.tree import Node, Table, nodes_of, variables_of
+from ..scoring.masking.intervals import Full
+from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import Distance, DotProduct, Score
-from ..storage import as_floats, describe_argument, is_on_gpu
+from ..storage import HostSource, TokenSource, as_floats, describe_argument, is_on_gpu
+from ..storage.integrity.content import sample_blocks
+from ..storage.libraries.key_vectors import along_keys, has_key_pieces
 from ..storage.libraries.wrappers import mask_of
 from ..storage.metadata.advice import number_advice
+from ..storage.sources.converted import as_given
+from ..system.arithmetic import ceil_div
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from .advice import refuse_uncalled, score_advice
@@ -29,6 +37,11 @@ from .arguments import compute_dtype, shown
 MODERATE_SCORE = 2.0**32
 # Within this factor of 1, (1 / bandwidth)^2 and (difference / bandwidth)^2 stay finite in float32, for moderate points.
 MAX_FLOAT32_BANDWIDTH = 2.0**40
+# Up to this size of a bias, scores in float32 keep four decimals.
+MODERATE_BIAS = 2.0**10
+# The sample of a bias has about this many elements of an array in memory, and this many blocks of any other.
+SAMPLE_ELEMENTS = 1 << 18
+SAMPLE_BLOCKS = 8
 _MAX_FLOATS = {name: float(np.finfo(name).max) for name in ("float32", "float64")}
 _DEFAULT_SCALE = "Leave it out for 1 / sqrt(head_dim)."
 
@@ -201,3 +214,53 @@ def checked_bias(bias: DistanceBias | None, heads: int) -> DistanceBias | None:
         sentence = f"it is for {bias.heads} heads, but q has {heads}"
         raise ArgumentError("bias", found, f"one for {heads} heads", remedy, sentence=sentence)
     return bias
+
+
+def exceeds_float32(reduction: Reduction, attention: Attention, inputs: Inputs, *, counts_mask: bool = True) -> bool:
+    """Whether the tables of the score or the bias need float64. A log-sum-exp is as coarse as its bias anyway."""
+    if leaves_float32(attention.score.formula):
+        return True
+    return reduction.returns != ("lse",) and has_large_bias(attention, inputs.bias, counts_mask=counts_mask)
+
+
+def has_large_bias(attention: Attention, array: TokenSource | None, *, counts_mask: bool = True) -> bool:
+    """Whether float32 would round away the differences of the bias by distance, or of a sample of the bias ``array``.
+
+    If it ``counts_mask``, entries also count that have weight only where the mask hides all larger ones.
+    """
+    samples = []
+    if attention.bias is not None and attention.bias.table.shape[1] > 1:  # the one entry of ALiBi is 0
+        samples.append(attention.bias.table)
+    if array is not None and not np.can_cast(as_given(array).dtype, np.float32):
+        samples.append(_sampled_rows(as_given(array)))
+    return any(_loses_digits(rows, counts_mask and type(attention.mask) is not Full) for rows in samples)
+
+
+def _loses_digits(rows: np.ndarray, is_masked: bool) -> bool:
+    """Whether the largest entry of a row is far from 0. Models hide keys with -1e4, -1e9 or less, which is exempt."""
+    if is_masked:
+        low = rows[(rows < -16 * MODERATE_BIAS) & (rows > -1e9 / 2)]
+        if low.size and (low != low.astype(np.float32)).any():
+            return True
+    tops = np.fmax.reduce(rows, axis=-1, keepdims=True).astype(np.float64)
+    if np.abs(tops).max() <= MODERATE_BIAS:
+        return False
+    may_be_hidden = (tops == -1e4) | (tops <= -1e9)
+    if may_be_hidden.any() and (may_be_hidden & (rows < tops) & (rows / 1.5 > tops)).any():  # the keys differ after all
+        return True
+    return bool(np.abs(tops[~may_be_hidden]).max(initial=0) > MODERATE_BIAS)
+
+
+def _sampled_rows(bias: TokenSource) -> np.ndarray:
+    """Return some rows from all over ``bias``, or some elements of its only row."""
+    if type(bias) is HostSource:
+        query_step, key_step = (ceil_div(part.size, SAMPLE_ELEMENTS) for part in (bias.array, bias.array[:, :, 0]))
+        return bias.array[:, :, ::query_step, ::key_step]
+    source = along_keys(bias) if has_key_pieces(bias) else bias
+    blocks = sample_blocks(source.shape)
+    samples = []
+    for block in blocks[:: ceil_div(len(blocks), SAMPLE_BLOCKS)]:
+        sample = np.empty((1, 1, len(block.tokens), source.shape[3]))
+        source.read(Range(block.batch, block.batch + 1), Range(block.head, block.head + 1), block.tokens, sample)
+        samples.append(sample[..., :: ceil_div(source.shape[3] * SAMPLE_BLOCKS, SAMPLE_ELEMENTS)])
+    return np.concatenate(samples, axis=2 if source is bias else None)

@@ -218,12 +218,12 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     -------
     BlockStatistics
         The statistics over the keys of both ``a`` and ``b``. If ``b`` is on a different GPU, it is copied to the GPU of
-        ``a``.
+        ``a``. The dtype is float64 if either argument has it.
 
     Raises
     ------
     ArgumentError
-        If the shapes, dtypes or array libraries of ``a`` and ``b`` differ.
+        If the shapes or array libraries of ``a`` and ``b`` differ.
 
     Notes
     -----
@@ -250,10 +250,12 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
             remedy = "For an output file, pass cqsa.BlockStatistics(out, lse, np.ones_like(lse)) of its two arrays."
             raise ArgumentError(argument, type_phrase(state), "the result of statistics", remedy)
     xp = array_namespace(a.acc)
-    if (a.acc.shape, a.acc.dtype, xp) != (b.acc.shape, b.acc.dtype, array_namespace(b.acc)):
+    if (a.acc.shape, xp) != (b.acc.shape, array_namespace(b.acc)):
         raise ArgumentError(
             "b", _describe(b.acc), f"a state like a, {_describe(a.acc)}", "Merge states of the same query rows."
         )
+    if a.acc.dtype != b.acc.dtype:  # the bias of only one piece of the keys may have needed float64
+        a, b = _in_float64(a), _in_float64(b)
     if xp is not np:
         with scope_of(a.acc):
             if _place(b.acc) != _place(a.acc):  # copy through the host, which respects the current streams of both GPUs
@@ -271,6 +273,11 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
         m=np.where(only_b, b.m, np.where(only_a, a.m, m)),
         l=np.where(only_b, b.l, np.where(only_a, a.l, l)),
     )
+
+
+def _in_float64(state: BlockStatistics) -> BlockStatistics:
+    with scope_of(state.acc):
+        return BlockStatistics(*(part.astype("f8", copy=False) for part in (state.acc, state.m, state.l)))
 
 
 def _merged_scalars(a: BlockStatistics, b: BlockStatistics) -> tuple[Array, Array, Array, Array]:

@@ -15,6 +15,7 @@ import numpy as np
 from ..calls.arguments import check_depth, check_progress, checked_integer, promoted
 from ..calls.earlier_jobs import misreading
 from ..calls.large_integers import centred, has_large_integers
+from ..calls.scores import exceeds_float32
 from ..durable import (
     Depth,
     Finder,
@@ -264,8 +265,11 @@ class StoredCall:
 
     def computation(self, stack: ExitStack) -> Computation:
         """Return what was computed, with open inputs that ``stack`` closes."""
-        min_dtypes = [self.dtype] if self.is_widened else []
-        inputs = promoted(_sources(self.arrays, stack), self.reduction, *min_dtypes)
+        sources = _sources(self.arrays, stack)
+        # With a large bias, the bounds of float32 would pass almost any result.
+        is_large = "k" in sources.named and exceeds_float32(self.reduction, self.attention, sources, counts_mask=False)
+        min_dtypes = [SUPPORTED["float64"]] if self.is_widened or is_large else []
+        inputs = promoted(sources, self.reduction, *min_dtypes)
         if has_large_integers(self.attention.score, inputs.named) and not self.quirks.is_before_0_11:
             inputs = centred(inputs)
         return Computation(self.reduction, inputs, self.attention, self.device, self.by_numba)

@@ -216,9 +216,7 @@ def test_arrays_that_are_no_state_are_refused(acc, m, l, argument):  # noqa: E74
     assert caught.value.argument == argument
 
 
-@pytest.mark.parametrize(
-    "other", [((5,), 2, "float64"), ((4,), 3, "float64"), ((4,), 2, "float32"), ((1, 4), 2, "float64")]
-)
+@pytest.mark.parametrize("other", [((5,), 2, "float64"), ((4,), 3, "float64"), ((1, 4), 2, "float64")])
 def test_states_of_other_rows_do_not_merge(xp, other):
     with pytest.raises(ArgumentError, match="state like a"):
         merge(BlockStatistics.empty((4,), 2, np.float64, xp), BlockStatistics.empty(*other, xp))

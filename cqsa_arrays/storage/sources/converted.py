@@ -223,7 +223,10 @@ def _narrow(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
     """Prepare float64 values for a copy to ``dtype``: clip finite ones in place, or turn 0 and 1 into booleans."""
     if dtype == np.bool_:
         return as_booleans(wide)
-    return np.clip(wide, np.finfo(dtype).min, np.finfo(dtype).max, out=wide, where=np.isfinite(wide))
+    largest = float(np.finfo(dtype).max)
+    if -largest <= wide.min(initial=0) and wide.max(initial=0) <= largest:  # clipping takes several times as long
+        return wide
+    return np.clip(wide, -largest, largest, out=wide, where=np.isfinite(wide))
 
 
 def as_booleans(wide: np.ndarray) -> np.ndarray:

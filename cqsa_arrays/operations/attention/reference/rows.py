@@ -296,7 +296,7 @@ def reference_rows(
 def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
     """Return the reference of a ``sample``. Scores have the type of its log-sum-exp: a formula may need float64."""
     inputs = sample.inputs
-    is_wide = sample.outputs.named.get("lse", inputs.q).dtype == np.float64
+    is_wide = np.float64 in (inputs.q.dtype, sample.outputs.named.get("lse", inputs.q).dtype)
     exact = reference_rows(
         inputs.q, inputs.k, inputs.v, sample.rows(inputs.q.shape[2]), attention=sample.attention, bias=inputs.bias,
         masks=inputs.masks, arithmetic="float64" if is_wide else "float32", progress=sample.progress, loops=loops,

@@ -1,0 +1,133 @@
+"""A bias whose differences float32 would round away makes the call compute in float64. No ordinary bias does."""
+
+import h5py
+import numpy as np
+import pytest
+from support.cases.dense import assert_close, stop_job
+
+import cqsa_arrays as cqsa
+
+N = 60
+RNG = np.random.default_rng(0)
+Q, K, V, GRAD = ARRAYS = RNG.standard_normal((4, 2, N, 8), "f4")
+NOISE = RNG.standard_normal(N)
+PAIRS = RNG.standard_normal((N, N))
+KEY = np.arange(N)
+IS_PADDING = KEY < 10
+LARGE = {
+    "keys": {"bias": NOISE - 5e6},
+    "positive": {"bias": NOISE + 1e8},
+    "near the number that hides": {"bias": NOISE - 1e9},
+    "below a round number": {"bias": -1e10 - KEY},
+    "constant": {"bias": np.full(N, -5e6)},
+    "integers": {"bias": 10**9 + KEY % 3},
+    "byte-swapped": {"bias": (NOISE - 5e6).astype(">f8")},
+    "with hidden keys": {"bias": np.where(IS_PADDING, -np.inf, NOISE - 5e6)},
+    "one head": {"bias": np.stack([NOISE, NOISE - 5e6])[:, None]},
+    "one query": {"bias": PAIRS - 5e6 * (KEY == 17)[:, None]},
+    "behind a mask": {"bias": np.where(IS_PADDING, 0, NOISE - 5e6), "mask": ~IS_PADDING},
+    "segments": {"bias": NOISE - 5e6 * (KEY // 30), "mask": cqsa.segments(KEY // 30)},
+    "relative": {"bias": cqsa.relative_bias(NOISE[:9] - 5e6)},
+    "sum": {"bias": cqsa.alibi(0.5) + (NOISE - 5e6)},
+    "table": {"score": lambda product, key: product + cqsa.table(NOISE - 5e6)[key]},
+}
+ORDINARY = {
+    "moderate": 100 * PAIRS,
+    "few low keys": np.where(IS_PADDING, NOISE - 5e3, NOISE),
+    "ALiBi as an array": -100.3 * abs(KEY - KEY[:, None]),
+    "ALiBi": cqsa.alibi(100.3),
+    "float32": (NOISE - 5e6).astype("f4"),
+}
+for lowest in (-np.inf, -1e4, -1e9, -1e30, float(np.finfo("f4").min), np.finfo("f8").min):
+    ORDINARY[f"keys at {lowest}"] = NOISE + np.where(IS_PADDING, lowest, 0)
+    ORDINARY[f"rows at {lowest}"] = np.where(IS_PADDING | IS_PADDING[:, None], lowest, 0)
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def results(arrays, **keywords):
+    q, k, v, _ = arrays
+    sums = cqsa.column_sums(q, k, **keywords)
+    indices = cqsa.top_k(q, k, 3, **keywords)[1]
+    forward = cqsa.statistics(q, k, v, **keywords)
+    gradients = cqsa.attention_backward(*arrays, **keywords)
+    again = cqsa.attention_backward(*arrays, forward=forward, **keywords)
+    return cqsa.attention(q, k, v, **keywords), sums, indices, forward.output(), *gradients, *again
+
+
+@pytest.mark.parametrize("name", LARGE)
+def test_each_operation_keeps_the_differences(name):
+    found = results(ARRAYS, **LARGE[name])
+    assert found[0].dtype == found[-1].dtype == "float32"
+    for result, expected in zip(found, results(ARRAYS.astype("f8"), **LARGE[name]), strict=True):
+        assert_close(result, expected.astype("f8"), 1e-5)
+
+
+@pytest.mark.parametrize("causal", [False, True])
+@pytest.mark.parametrize("name", ORDINARY)
+def test_an_ordinary_bias_stays_in_float32(name, causal):
+    assert cqsa.statistics(*ARRAYS[:3].astype("f2"), bias=ORDINARY[name], causal=causal).m.dtype == "float32"
+
+
+@pytest.mark.parametrize("make", [np.array, lambda numbers: cqsa.relative_bias(numbers[:9])])
+def test_cached_calls_look_at_each_bias(make):
+    for offset in (0, 0, -5e6, -5e6, 0):
+        assert_close(
+            cqsa.attention(Q, K, V, bias=make(NOISE + offset)),
+            cqsa.attention(*ARRAYS[:3].astype("f8"), bias=make(NOISE)),
+        )
+        assert cqsa.statistics(Q, K, V, bias=make(NOISE + offset)).m.dtype == ("float64" if offset else "float32")
+
+
+def test_pieces_merge_if_only_one_needs_float64():
+    bias = NOISE - 5e3 * IS_PADDING
+    low, rest = (cqsa.statistics(Q, K[:, keys], V[:, keys], bias=bias[keys]) for keys in (IS_PADDING, ~IS_PADDING))
+    assert_close(cqsa.merge(low, rest).output(), cqsa.attention(*ARRAYS[:3].astype("f8"), bias=bias))
+
+
+def test_a_float32_array_still_takes_the_log_sum_exp():
+    out = np.empty((2, N), "f4")
+    cqsa.log_sum_exp(Q, K, bias=NOISE - 5e6, out=out)
+    assert_close(out, cqsa.log_sum_exp(Q.astype("f8"), K, bias=NOISE - 5e6), 1e-6)
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+def test_a_long_vector(in_file):
+    rng = np.random.default_rng(1)
+    k = rng.standard_normal((300_000, 1), "f4")
+    bias = rng.standard_normal(len(k))
+    np.save("bias.npy", bias - 5e6)
+    out = cqsa.attention(k[:2], k, k, bias="bias.npy" if in_file else bias - 5e6)
+    assert_close(out, cqsa.attention(k[:2].astype("f8"), k, k, bias=bias), 1e-5)
+
+
+def test_verify_fails_the_result_of_a_rounded_bias():
+    bias = PAIRS - 5e6
+    wrong = cqsa.attention(Q, K, V, bias=bias.astype("f4"))
+    assert cqsa.verify(wrong, Q, K, V, bias=bias).verdict == "failed"
+    np.save("bias.npy", bias)
+    np.save("x.npy", Q)
+    cqsa.attention("x.npy", "x.npy", "x.npy", bias="bias.npy", out="out.h5", options=cqsa.Options(durable=True))
+    assert cqsa.verify("out.h5").passed
+    with h5py.File("out.h5", "r+") as file:
+        file["out"][...] = cqsa.attention(Q, Q, Q, bias=bias.astype("f4"))
+    assert cqsa.verify("out.h5").verdict == "failed"
+
+
+@pytest.mark.parametrize("is_wrong", [True, False])
+def test_an_earlier_job_in_float32_starts_over_only_if_it_is_wrong(is_wrong, monkeypatch):
+    np.save("x.npy", Q)
+    np.save("bias.npy", NOISE - 5e6 * (is_wrong | (KEY % 7 == 3)))
+    with monkeypatch.context() as earlier:
+        earlier.setattr("cqsa_arrays.calls.scores.exceeds_float32", lambda *_: False)
+        stop_job("x.npy", "x.npy", "x.npy", bias="bias.npy", causal=True)
+    monkeypatch.setattr("cqsa_arrays.calls.open_inputs.__version__", "a later one")
+    if is_wrong:
+        with pytest.raises(cqsa.StorageError, match="its bias or tables need float64"):
+            cqsa.resume("out.h5")
+    else:
+        cqsa.resume("out.h5")
+        assert cqsa.verify("out.h5").passed
