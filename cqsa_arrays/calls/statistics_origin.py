@@ -12,6 +12,8 @@ from ..scoring.masking.condition import Condition, GivenArray
 from .request import Request, Scoring
 
 SAMPLED_ELEMENTS = 256
+# Up to this size, q, k and v are copied: computing a row again to compare them would take longer than a small call.
+MAX_COPIED_BYTES = 64 << 10
 
 
 class Sample(NamedTuple):
@@ -39,13 +41,15 @@ class Origin(NamedTuple):
     scoring: Scoring
     arrays: dict[str, Sample | None]
     m: Sample | None
+    copies: list[bytes] | None  # see ``small_copies``
 
 
 def statistics_of(request: Request, outputs: Mapping[str, Any]) -> BlockStatistics:
     """Return the ``outputs`` of a ``request`` that has run with a ``scoring_note``."""
     statistics = BlockStatistics(**outputs)
     assert request.scoring_note
-    set_origin(statistics, Origin(request.scoring_note[-1], _array_samples(request), Sample.of(statistics.m)))
+    origin = Origin(request.scoring_note[-1], _array_samples(request), Sample.of(statistics.m), small_copies(request))
+    set_origin(statistics, origin)
     return statistics
 
 
@@ -59,6 +63,13 @@ def other_arrays(origin: Origin, request: Request) -> list[str]:
     """Return "mask" and "bias", if samples show that ``request`` has other arrays for them."""
     samples = _array_samples(request)
     return [name for name, sample in origin.arrays.items() if sample is not None and sample.contradicts(samples[name])]
+
+
+def small_copies(request: Request) -> list[bytes] | None:
+    """Return the elements of q, k and v; None unless all are small NumPy arrays."""
+    arrays = [request.argument(name).given for name in "qkv"]
+    is_small = all(type(array) is np.ndarray and array.nbytes <= MAX_COPIED_BYTES for array in arrays)
+    return [array.tobytes() for array in arrays] if is_small else None
 
 
 def _array_samples(request: Request) -> dict[str, Sample | None]:

@@ -145,3 +145,29 @@ def test_a_scale_may_be_rounded_in_another_way(dtype, tolerance):
     assert_gradients(gradients, cqsa.attention_backward(*ARRAYS, scale=0.3), tolerance)
     with pytest.raises(cqsa.ArgumentError, match="another scale"):
         cqsa.attention_backward(*arrays, forward=forward, scale=0.3 + tolerance)
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("changed", [0, 1, 2], ids=list("qkv"))
+@pytest.mark.parametrize("place", [..., 0, (1, -1)], ids=["all", "first head", "last token"])
+def test_statistics_of_other_values_are_refused(place, changed, dtype):
+    arrays = np.random.default_rng(2).standard_normal((4, 2, N, 4), dtype)
+    forward = cqsa.statistics(*arrays[:3], causal=True)
+    arrays[changed][place] += 0.1  # a step of an optimizer, in place
+    with pytest.raises(cqsa.ArgumentError, match="as if q, k or v had changed since"):
+        cqsa.attention_backward(*arrays, forward=forward, causal=True)
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_statistics_of_the_same_values_pass(seed, monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.calls.statistics_origin.MAX_COPIED_BYTES", 0)
+    rng = np.random.default_rng(seed)
+    q, grad = rng.standard_normal((2, 2, 3, 4, N, 8))  # two batch axes
+    k, v = rng.standard_normal((2, 2, 3, 2, N, 8))
+    k *= rng.choice([1, 30, 1000])
+    v = v * rng.choice([0, 1e-3, 1]) + rng.choice([0, 100])
+    q[-1, -1, -1, -1, 0] = rng.choice([0, 0, np.nan])
+    arrays = [array.astype(("f2", "f4", "f8")[seed % 3]) for array in (q, k, v, grad)]
+    hiding = [{"bias": np.full(N, lowest)} for lowest in (-1e9, np.finfo("f8").min, -np.inf)]
+    keywords = [*KEYWORDS.values(), *hiding][seed % (len(KEYWORDS) + 3)]
+    cqsa.attention_backward(*arrays, forward=cqsa.statistics(*arrays[:3], **keywords), **keywords)

@@ -20,27 +20,41 @@ from ...calls.earlier_masks import is_other_form
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request, Scoring, unfinished_call
-from ...calls.statistics_origin import Origin, other_arrays, recorded_origin
+from ...calls.statistics_origin import Origin, other_arrays, recorded_origin, small_copies
 from ...calls.wide_output import is_float64
 from ...durable import KnownInput, describe_inputs, read_call, read_inputs, require_finished
 from ...durable.provenance.earlier_columns import broadcast_column
 from ...durable.provenance.inputs import differences
+from ...planner.sample import Sample
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct, Score
-from ...storage import DiskArray, Layout, dataset_in, describe, describe_argument, split_reference, zarr_output
+from ...storage import (
+    DiskArray,
+    HostSource,
+    Layout,
+    dataset_in,
+    describe,
+    describe_argument,
+    split_reference,
+    zarr_output,
+)
 from ...storage.sources.inputs import Inputs
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.json_text import compact
 from ...system.wording import joined_words
+from ..exact import VisibleKeys, finite, read_tokens, score_tile
 from .reduction import KeyGradients, SavedStatistics
 from .stale_forward import doubtful_inputs, rewritten_inputs
 
 logger = logging.getLogger("cqsa_arrays")
 # The rounding of a larger log-sum-exp shows in all weights of its row.
 MAX_LSE = 1024
+# The relative error of weights and sums, by the bytes of an input's element. A GPU may have weights of 16 bits.
+TOLERANCES = {2: 2e-2, 4: 5e-5, 8: 1e-10}
+BLOCK_ELEMENTS = 1 << 15
 LEAVE_OUT = "Leave it out to compute the forward pass again."
 
 
@@ -81,6 +95,11 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
             sentence = "it holds float32, which has too few digits for gradients of the dtype float64"
             remedy = 'Compute the statistics from q.astype("float64"), or leave dtype out.'
             raise ArgumentError("forward", "statistics in float32", "float64", remedy, sentence=sentence)
+    elif origin is not None and origin.m is not None and origin.scoring.key_elements == needed.scoring.key_elements:
+        is_unchanged = origin.copies is not None and origin.copies == small_copies(request)
+        if not is_unchanged:
+            with ExitStack() as stack:
+                _refuse_other_arrays(forward, *_open_forward(request, stack))
     acc = arrays["acc"]
     if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = describe_argument(acc, "acc").matched(Layout("bhnd"[-acc.ndim :]))
@@ -112,6 +131,36 @@ def _refuse_other_keywords(request: Request, origin: Origin, needed: _Forward) -
             " cqsa.BlockStatistics(forward.acc, forward.m, forward.l)."
         )
         raise ArgumentError("forward", f"statistics of {other}", "those of this call", remedy, sentence=sentence)
+
+
+@np.errstate(all="ignore")
+def _refuse_other_arrays(forward: BlockStatistics, inputs: Inputs, attention: Attention) -> None:
+    """Raise ArgumentError if the last row of the first or the last head does not fit q, k and v, which are in RAM."""
+    batches, heads, queries, dim = inputs.q.shape
+    _, key_heads, key_count, value_dim = inputs.v.shape
+    stored = [inputs[name].innermost for name in "qkv"]
+    has_shape = forward.m.size == batches * heads * queries and forward.acc.shape[-2:] == (queries, value_dim)
+    if not has_shape or not all(isinstance(source, HostSource) for source in stored):
+        return
+    tolerance = TOLERANCES[max(2, min(source.dtype.itemsize for source in (inputs.q, *stored)))]
+    sample = Sample(inputs, Inputs(), attention, np.arange, forward.m.dtype.name, lambda _: None)
+    for (batch, head), end in {(0, 0): 0, (batches - 1, heads - 1): -1}.items():
+        row = (end,) * (forward.m.ndim - 1) + (-1,)
+        lse = forward.m[row] + np.log(forward.l[row], dtype=np.float64)
+        errors = -np.append(1.0, forward.acc[row] / forward.l[row])  # of the sum of the weights, and of the output
+        allowed = np.full(len(errors), 1e-30)
+        seen = VisibleKeys(attention.mask, batch, head, np.array([queries - 1]), [Range(0, key_count)])
+        for keys, *_ in seen.blocks(BLOCK_ELEMENTS // max(dim, value_dim)):
+            tile = score_tile(sample, batch, head, seen.rows, keys)
+            terms = np.insert(finite(read_tokens(inputs.v, batch, head * key_heads // heads, keys)), 0, 1, axis=1)
+            weights = np.exp(tile.scores[0] - lse)
+            errors += weights @ terms
+            largest_weights = np.exp(tile.scores[0] + tile.errors[0] + tolerance - lse)
+            allowed += (largest_weights - weights + tolerance**4) @ abs(terms)  # kernels drop tiny weights
+        is_determined = abs(lse) < MAX_LSE**2  # not so if -1e9 hides all keys
+        if is_determined and (abs(errors) > allowed)[np.isfinite(errors)].any():
+            sentence = "the statistics do not fit the values of this call, as if q, k or v had changed since"
+            raise ArgumentError("forward", "statistics of other arrays", "its own", LEAVE_OUT, sentence=sentence)
 
 
 def _differs_by_rounding(first: Score, second: Score, arithmetic: str) -> bool:
