@@ -8,6 +8,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.kernel_matrix import multiplier
+from cqsa_arrays.operations.kernel_matrix.accuracy import is_wide
 
 N = 2000
 WIDTH = 0.01
@@ -85,3 +86,20 @@ def test_rows_are_computed_again_within_a_small_budget():
     matrix = cqsa.kernel_matrix(X, score=SCORES["built in"], device="cpu", memory="4MiB")
     squares = ((X[:, None] - X) ** 2).sum(-1)
     np.testing.assert_allclose(matrix @ v, np.exp(-squares / (2 * WIDTH**2)) @ v, rtol=1e-11)
+
+
+@pytest.mark.parametrize(("first", "others", "last"), [(1e30, 1e-15, 1e-15), (1e30, 1e-15, 0), (-1, -1e-36, -1e-36)])
+def test_a_float32_vector_may_have_any_span(first, others, last):
+    x = np.linspace(0, 30, 300, dtype="f4")[:, None]
+    v = np.array([[1, first], *[[1, others]] * 298, [1, last]], "f4")
+    matrix = cqsa.kernel_matrix(x, score=cqsa.gaussian(1))
+    expected = np.exp(-0.5 * (x.astype("f8") - x.T) ** 2) @ v
+    for product in (matrix @ v, (v.T @ matrix).T):
+        assert product.dtype == "float32"
+        np.testing.assert_allclose(product, expected, rtol=1e-5)
+
+
+def test_ordinary_vectors_stay_in_float32():
+    x = np.linspace(0, 30, 300, dtype="f4")
+    for v in (x, x * 1e30, x == 0, np.exp(-x), np.exp(-(x**2)), 0 * x):
+        assert not is_wide(v.astype("f4")[:, None])

@@ -22,6 +22,10 @@ from ...skipping.verdict import ROUNDING_BITS, WEIGHTS, Relevance
 # A row is in doubt if its terms add up to less than this share of its largest entry times the largest element of v.
 # The search leaves room for all keys to lie just out of reach, and real points use about this little of that room.
 SMALL_SHARE = 2.0**-16
+# Kernels count float32 entries below 2^-100 of the largest in their row as 0. Beyond this span of v, that may show.
+MAX_FLOAT32_SPAN = 2.0**66
+# A vector with zeros and no larger element than this fades out like a column of the matrix, whose tail is 0 anyway.
+MAX_FADING = 2.0**20
 # Formulas are bounded up to this squared distance. Far beyond it they may overflow, and then have no bound.
 MAX_SQUARE = 2.0**64
 # The diagonal is computed in slices of this length.
@@ -97,6 +101,17 @@ def _largest_magnitudes(v: np.ndarray) -> Any:
     if np.isfinite(largest).all():
         return largest
     return np.where(np.isfinite(v), abs(v), 0).max(axis=0)
+
+
+def is_wide(v: np.ndarray) -> bool:
+    """Whether a column of float32 spans so many orders of magnitude that its product needs float64."""
+    sizes = np.abs(v.T, order="C")
+    largest = sizes.max(axis=1, initial=0)
+    is_tiny = sizes < largest[:, None] / MAX_FLOAT32_SPAN
+    if not is_tiny.any():
+        return False
+    fades = ~sizes.all(axis=1) & (largest <= MAX_FADING)
+    return bool((is_tiny & (sizes > 0))[~fades].any())
 
 
 def _are_below(numbers: Any, limits: Any) -> Any:

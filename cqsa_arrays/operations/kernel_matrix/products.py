@@ -30,7 +30,7 @@ from ...system.errors import BudgetError, CopyThreadError, DeviceError, DeviceMe
 from ...system.gpu_capture import is_capturing, refuse_in_capture
 from ...system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from ...system.wording import Choice
-from .accuracy import Accuracy, relevance_for
+from .accuracy import Accuracy, is_wide, relevance_for
 from .multiplier import Multiplier
 from .points import are_equal, copy_of
 from .vectors import Vectors
@@ -91,6 +91,10 @@ class Products:
 
         The product is on the host, unless the GPU of the vectors has computed it without the executor.
         """
+        if vectors.dtype == np.float32 and vectors.gpu is None and is_wide(vectors.columns(axis)):
+            wide = self.multiply(vectors._replace(dtype=np.dtype(np.float64)), axis, transposed=transposed)
+            with np.errstate(over="ignore", under="ignore"):
+                return wide.astype(np.float32)
         variant = _Variant(transposed and not self.is_symmetric, vectors.dtype)
         with self._lock:
             multiplier = self._multiplier(variant)
