@@ -17,7 +17,7 @@ from ..durable.status import call_status
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
 from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
-from ..engine.nan_sink import NanNote, NotingSink
+from ..engine.nan_sink import KeyCheckingSink, NanNote, NotingSink, refuse_nan_keys
 from ..planner import Plan
 from ..storage import ArraySink, OutputFile, Sink, check_target, dataset_in, describe_argument
 from ..storage.arguments.changes import ChangeWatch
@@ -463,6 +463,9 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
     wait_for_inputs(job)
     missing = MissingRows.of(problem, job.inputs)
     row_sink = sink if missing is None or isinstance(sink, ArraySink) else BlankingSink(sink, missing)
+    checks_keys = problem.reduction.kind == "top_k" and not job.request.has_gpu_argument
+    if checks_keys and not isinstance(sink, ArraySink):
+        row_sink = KeyCheckingSink(row_sink, problem, job.inputs.k)
     if note is not None:
         row_sink = NotingSink(row_sink, note)
     results = OutputResults.of_plan(job.plan, row_sink, accumulator)
@@ -478,6 +481,8 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
     learn(plan, job.gpu, report, job.cpu_s)
     if missing is not None and isinstance(sink, ArraySink):
         missing.blank_arrays(sink)
+    if checks_keys and isinstance(sink, ArraySink):  # kernels may write to arrays directly
+        refuse_nan_keys(problem, job.inputs.k, sink.arrays)
     if problem.order is not None:
         problem.order.restore(sink)
     return report

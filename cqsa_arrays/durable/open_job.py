@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ..engine import OutputResults
 from ..engine.missing_rows import BlankingSink, MissingRows
-from ..engine.nan_sink import NotingSink
+from ..engine.nan_sink import KeyCheckingSink, NotingSink
 from ..planner import Plan
 from ..storage import OutputFile, RawFile, Sink
 from ..system.atomic_files import refresh_names
@@ -110,6 +110,8 @@ class OpenJob:
     def results(self, journal: Journal) -> OutputResults:
         """Return the destination of finished rows, which writes them to the output and to ``journal``."""
         sink: Sink = self.output.through(PagedFile(self.output.file, journal))
+        if self.plan.problem.reduction.kind == "top_k":
+            sink = KeyCheckingSink(sink, self.plan.problem, self.setup.inputs.k)
         missing = MissingRows.of(self.plan.problem, self.setup.inputs)
         if missing is not None:
             sink = BlankingSink(sink, missing)

@@ -18,8 +18,9 @@ from ..planner.reduction import Reduction
 from ..planner.sizes import aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
-from ..storage import copy_elements
+from ..storage import HostSource, Layout, copy_elements
 from ..system.maps import heap_bytes
+from .nan_sink import refuse_nan_keys
 from .progress import Progress, Silent
 
 _SILENT = Silent()
@@ -63,6 +64,8 @@ class HostStep:
         for name, array in sums.items():
             if array is not outputs[name]:
                 Context().run(copy_elements, outputs[name], array)
+        if problem.reduction.kind == "top_k" and np.isnan(outputs["scores"][..., 0]).any():
+            refuse_nan_keys(problem, HostSource(inputs["k"], Layout("bhnd"), "k"), outputs)
 
     def _column_sums(self, outputs: Mapping[str, Any]) -> dict[str, Any]:
         """Return an array of zeros for each output that is a sum for each column: the output itself, if possible."""

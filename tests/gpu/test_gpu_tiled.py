@@ -18,6 +18,7 @@ from support.cases.gpu_cases import (
     require_free_bytes,
     sized,
 )
+from support.nan_keys import allow_nan_keys
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import Stop
@@ -222,7 +223,8 @@ def test_long_sums_of_small_equal_terms(dtype, tokens):
 
 @pytest.mark.parametrize("dtype", ["f2", "f4"])
 @pytest.mark.mock_ci(cases="f2")
-def test_the_order_of_top_k(dtype):
+def test_the_order_of_top_k(dtype, monkeypatch):
+    allow_nan_keys(monkeypatch)
     q, k = (x.round() for x in inputs(dtype, heads=(1, 1), tokens=(20, 700))[:2])
     k[..., 0], k[0, 0, [650, 30], 1] = np.arange(700) // 9, np.nan  # rising, falling and equal scores
     q[0, 0, 0] = 0

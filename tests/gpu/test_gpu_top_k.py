@@ -5,6 +5,7 @@ from dataclasses import astuple
 import numpy as np
 import pytest
 from support.cases.gpu_cases import host, normal, sized
+from support.nan_keys import allow_nan_keys
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
@@ -55,8 +56,9 @@ def test_100_queries_among_a_million_keys_fill_the_gpu(grids):
     ("dtype", "count", "masked"), [("f2", 10, False), ("f2", 70, True), ("f4", 3, True), ("f8", 1, False)]
 )
 @pytest.mark.mock_ci(cases="f2-10-False")
-def test_parts_of_the_keys_change_nothing(grids, dtype, count, masked):
+def test_parts_of_the_keys_change_nothing(grids, dtype, count, masked, monkeypatch):
     """Scores tie often, some are NaN, and query heads share their keys."""
+    allow_nan_keys(monkeypatch)
     keys = sized(200_001, 4001)
     q, k = normal(2, 2, 5, 32).round().astype(dtype), normal(2, 1, keys, 32, seed=1).round().astype(dtype)
     k[0, 0, [7, 3000], 0] = np.nan
@@ -139,6 +141,8 @@ SCORES = {
 )  # fmt: skip
 @pytest.mark.mock_ci(cases="product-f4-32")
 def test_the_screen_changes_no_bit(monkeypatch, name, dtype, dim):
+    allow_nan_keys(monkeypatch)
+
     def results():
         for change in DATA:
             q, k = normal(20, dim), normal(900, dim, seed=1)
@@ -152,3 +156,13 @@ def test_the_screen_changes_no_bit(monkeypatch, name, dtype, dim):
     screened = list(results())
     monkeypatch.setattr("cqsa_arrays.operations.tiled.tiled_variant", without_screen)
     assert_same(screened, list(results()))
+
+
+@pytest.mark.mock_ci
+def test_a_key_with_nan_is_refused_unless_it_is_on_the_gpu(tmp_path):
+    q, k = normal(5, 8, dtype="f4"), normal(70, 8, dtype="f4", seed=1)
+    k[40, 1] = np.nan
+    assert (cqsa.top_k(cupy.asarray(q), cupy.asarray(k), 1)[1] == 40).all()
+    for out in (None, tmp_path / "out.h5", (cupy.empty((5, 1), "f4"), cupy.empty((5, 1), "i8"))):
+        with pytest.raises(cqsa.ArgumentError, match="key 40 has NaN"):
+            cqsa.top_k(q, k, 1, device="cuda:0", out=out)

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import xarray as xr
 from support.fresh_process import in_fresh_process
+from support.nan_keys import allow_nan_keys
 from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
@@ -58,7 +59,8 @@ MASKS = {
 
 
 @pytest.mark.parametrize("name", MASKS)
-def test_masks_hide_even_nan(name):
+def test_masks_hide_even_nan(name, monkeypatch):
+    allow_nan_keys(monkeypatch)
     (mask, seen), k, poison = MASKS[name], K.copy(), np.where(KEY == 100, np.nan, 0)
     k[:, :, 100, 3] = np.nan
     check(cqsa.top_k(Q, k, 9, mask=mask, scale=1), np.where(seen, PRODUCTS + poison, -np.inf), 9)
@@ -83,7 +85,8 @@ def test_scores_and_biases(name):
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("count", [3, 150, 1500])
-def test_sorted_tied_and_special_scores(count, dtype):
+def test_sorted_tied_and_special_scores(count, dtype, monkeypatch):
+    allow_nan_keys(monkeypatch)
     info, rng = np.finfo(dtype), np.random.default_rng(1)
     special = [-np.inf, info.min, -1, -info.smallest_subnormal, -0.0, 0.0, info.tiny, info.max, np.inf, np.nan, -np.nan]
     keys = [np.arange(2000), -np.arange(2000), *(rng.choice(special[:n], 2000) for n in range(1, 12))]
@@ -185,7 +188,8 @@ NEXT = np.nextafter(np.float32(5), np.float32(6))
         ([5], [0, 7], [5, -np.inf], False),
     ],
 )
-def test_verify_accepts_near_ties_in_any_order_and_nothing_else(folder, keys, indices, scores, passes):
+def test_verify_accepts_near_ties_in_any_order_and_nothing_else(folder, keys, indices, scores, passes, monkeypatch):
+    allow_nan_keys(monkeypatch)
     np.save("q.npy", np.ones((1, 1), "f4"))
     np.save("k.npy", np.array(keys, "f4")[:, None])
     cqsa.top_k(*FILES, len(indices), out="out.h5")
@@ -199,6 +203,7 @@ def test_verify_accepts_near_ties_in_any_order_and_nothing_else(folder, keys, in
 @pytest.mark.parametrize("data", ["far from 0", "far clusters", "sphere", "tiny", "huge", "duplicates", "not finite"])
 def test_products_rule_out_no_neighbour(data, dtype, monkeypatch):
     """With a place for every key, none is ruled out."""
+    allow_nan_keys(monkeypatch)
     # Samples can miss such points.
     monkeypatch.setattr("cqsa_arrays.operations.top_k.reduction.needs_float64", lambda *_, **_options: False)
     rng, info = np.random.default_rng(3), np.finfo(dtype)

@@ -4,6 +4,7 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.skipping_cases import FORMULAS, cloud, log_weights, skipped
+from support.nan_keys import allow_nan_keys
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -80,6 +81,7 @@ def random_call(rng, *, is_square, dim):
 @pytest.mark.parametrize("dim", [2, 16], ids=["plain", "screened"])
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 80), marks=pytest.mark.slow)], ids=["few", "many"])
 def test_random_windows(verdicts, monkeypatch, seeds, dim):
+    allow_nan_keys(monkeypatch)
     monkeypatch.setattr(hidden_windows, "MAX_HIDDEN_SHARE", 1)
     for seed in seeds:
         rng = np.random.default_rng([seed, dim])

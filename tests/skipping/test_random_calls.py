@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 from support.cases.skipping_cases import FORMULAS, cloud, log_weights
+from support.nan_keys import allow_nan_keys
 
 import cqsa_arrays as cqsa
 
@@ -83,7 +84,8 @@ def assert_same(name, arrays, count, **keywords):
 
 @pytest.mark.parametrize("name", OPERATIONS)
 @pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 40), marks=pytest.mark.slow)], ids=["few", "many"])
-def test_distances(verdicts, name, seeds):
+def test_distances(verdicts, name, seeds, monkeypatch):
+    allow_nan_keys(monkeypatch)
     for seed in seeds:
         rng = np.random.default_rng([seed, OPERATIONS.index(name)])
         arrays = random_arrays(rng, is_square=seed % 2)
@@ -100,7 +102,8 @@ def test_distances(verdicts, name, seeds):
 
 @pytest.mark.parametrize("name", OPERATIONS)
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 30), marks=pytest.mark.slow)], ids=["few", "many"])
-def test_alibi(verdicts, name, seeds):
+def test_alibi(verdicts, name, seeds, monkeypatch):
+    allow_nan_keys(monkeypatch)
     for seed in seeds:
         rng = np.random.default_rng([seed, OPERATIONS.index(name), 1])
         arrays = random_arrays(rng, is_square=seed % 2)

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from support.cases.skipping_cases import CLOUDS, cloud, epanechnikov, matern, skipped
 from support.fresh_process import in_fresh_process
+from support.nan_keys import allow_nan_keys
 from support.peak import added_by
 
 import cqsa_arrays as cqsa
@@ -100,7 +101,8 @@ def test_small_outputs_keep_their_digits(verdicts):
 
 
 @pytest.mark.parametrize(("name", "number"), [*product("qkv", [np.nan, np.inf]), *product("qk", [-3e38, 1e6])])
-def test_special_numbers_reach_the_same_rows(verdicts, name, number):
+def test_special_numbers_reach_the_same_rows(verdicts, name, number, monkeypatch):
+    allow_nan_keys(monkeypatch)
     arrays = {"q": OTHERS.copy(), "k": X.copy(), "v": VALUES.copy()}
     arrays[name][[5, 1234], 1] = number
     q, k, v = arrays.values()

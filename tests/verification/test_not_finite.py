@@ -6,6 +6,7 @@ import shutil
 import h5py
 import numpy as np
 import pytest
+from support.nan_keys import allow_nan_keys
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.attention.cpu import HostAttention
@@ -61,7 +62,8 @@ def stored(arrays):
 
 @pytest.mark.parametrize("number", [np.nan, np.inf])
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_one_nan_or_infinity_of_another_kind_fails(operation, number):
+def test_one_nan_or_infinity_of_another_kind_fails(operation, number, monkeypatch):
+    allow_nan_keys(monkeypatch)
     function, names, others = OPERATIONS[operation]
     tried = 0
     for name in names.replace("g", ""):
@@ -198,8 +200,9 @@ def test_gradients_are_excused_only_for_negligible_weights(infinite_key):
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_right_results_with_nan_and_infinities_never_fail(seed):
+def test_right_results_with_nan_and_infinities_never_fail(seed, monkeypatch):
     """Large scores give negligible weights, and errors in the finite elements beside a NaN. A cap ends an infinity."""
+    allow_nan_keys(monkeypatch)
     rng = np.random.default_rng(seed)
     arrays = dict(zip("qkvg", rng.standard_normal((4, 200, 2)).astype(rng.choice(["f4", "f8"])), strict=True))
     arrays["q"] *= rng.choice([1, 30, 500])

@@ -64,7 +64,9 @@ def top_k(
 
     Raises
     ------
-    ArgumentError, BudgetError, DeviceError, StorageError
+    ArgumentError
+        As for `attention`, and if a query sees a key that contains NaN, unless an input is on a GPU.
+    BudgetError, DeviceError, StorageError
         As for `attention`.
 
     Notes
