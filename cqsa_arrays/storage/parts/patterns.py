@@ -144,7 +144,8 @@ def _readings(files: Sequence[str]) -> Iterator[_Reading]:
         yield _Reading("numbers with signs and decimals", [float(text) for text in middles])
     elif any(map(_SIGN_OR_POINT.search, names)):
         yield _Reading("numbers with signs and decimals", [_pieces(name, _DECIMAL, float) for name in names])
-    if all(map(_MONTH.search, names)):
+    months = {month[:3].lower() for name in names for month in _MONTH.findall(name)}
+    if len(months) > 1 and all(map(_MONTH.search, names)):  # one such word alone may mean anything, as "dec" does
         yield _Reading("months", _keys_of_months(names))
     counts = [int(digits[0], 16) for digits in map(_HEXADECIMAL.match, middles) if digits]
     if len(counts) == len(files) and max(counts) - min(counts) < len(files):

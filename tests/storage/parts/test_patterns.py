@@ -57,6 +57,7 @@ def folder(tmp_path, monkeypatch):
         (["jan/01_dec.nc", "jan/02_jan.nc"], None),
         (["a_2020_jan.nc", "a_2021_mar.nc", "b_2020_feb.nc"], None),
         ([f"jan/step-{n}.npy" for n in (8000, 9000, 10000)], None),
+        ([f"dec_step{n}.npy" for n in (1500, 2000, 2500)], None),
         ([f"well-{row}{n}.npy" for row in "AB" for n in range(1, 13)], None),
     ],
 )
