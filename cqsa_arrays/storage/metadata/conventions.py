@@ -188,8 +188,17 @@ def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: st
 
 
 def refuse_gain(array: Any, location: str, argument: str) -> None:
-    """Raise ArgumentError if ``array``, which has a fill value, has a number such as a gain or an offset."""
-    numbers = {name: value for name, value in _other_packing(array).items() if _holds_numbers(value)}
+    """Raise ArgumentError if ``array``, which has a fill value, has a number such as a gain or an offset.
+
+    An offset or a scale with one number for each axis is the position or the size of its cells.
+    """
+    numbers = {}
+    for name, value in _other_packing(array).items():
+        if not _holds_numbers(value):
+            continue
+        is_geometry = normalize(name) in ("offset", "scale") and np.size(value) == len(array.shape) > 1
+        if not is_geometry:
+            numbers[name] = value
     _refuse_formulas(numbers, location, argument)
 
 

@@ -246,6 +246,14 @@ def test_a_gain_that_is_applied_neutral_or_alone_is_not_refused():
         assert_read_as(zarr.create_array({}, data=COUNTS, attributes=attributes), COUNTS)
 
 
+@pytest.mark.parametrize("geometry", [{"offset": [100, 200]}, {"scale": [0.5, 0.5]}])
+def test_the_position_and_the_size_of_cells_are_no_packing(geometry):
+    write_variable("i2", COUNTS, nodata=-99, **geometry)
+    opened = zarr.create_array({}, data=COUNTS, attributes={"_FillValue": -99, **geometry})
+    for v in ("v.nc:/v", xr.load_dataset("v.nc").v, opened):
+        assert_read_as(v, COUNTS)
+
+
 def test_the_packing_of_hdf_eos_is_refused_through_xarray_until_it_is_applied():
     write_variable("i2", COUNTS, ScaleFactor=0.5)
     v = xr.load_dataset("v.nc").v
