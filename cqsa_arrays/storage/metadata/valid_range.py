@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from fractions import Fraction
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -95,9 +96,17 @@ def xarray_limits(variable: Any) -> tuple[Limit, ...]:
     dtype = np.dtype(variable.encoding.get("dtype", variable.dtype)) if attributes else None
     if dtype is None or dtype.kind not in "iuf":
         return ()
-    packing = {name: variable.encoding[name] for name in CF_SCALING if name in variable.encoding}
+    attributes |= {name: variable.encoding[name] for name in CF_SCALING if name in variable.encoding}
+    arrays = {name: np.ravel(value) for name, value in attributes.items() if value is not None}
+    return _limits_of_numbers(dtype, tuple((name, own.dtype, tuple(own.tolist())) for name, own in arrays.items()))
+
+
+@lru_cache(maxsize=64)  # decoding them takes a third of a small call
+def _limits_of_numbers(dtype: np.dtype, stated: tuple[tuple[str, np.dtype, tuple[Any, ...]], ...]) -> tuple[Limit, ...]:
+    """Return the limits of stored numbers of ``dtype``. Each attribute is ``stated`` by its name, type and items."""
+    attributes = {name: np.array(items, own_dtype) for name, own_dtype, items in stated}
     try:
-        encoding = encoding_of(Undecoded(attributes | packing, dtype), dtype, "")
+        encoding = encoding_of(Undecoded(attributes, dtype), dtype, "")
     except ArgumentError:  # the meaning of the range is in doubt, but xarray has decoded the labels
         return ()
     return decoded_limits(attributes, encoding)
