@@ -3,28 +3,18 @@
 from __future__ import annotations
 
 import math
-import os
 from typing import Any
 
 import numpy as np
 
 from ..scoring.recipes import has_labels
 from ..storage import describe_argument
-from ..storage.metadata.conventions import (
-    dataset_behind,
-    has_valid_range,
-    owner_of_attributes,
-    unapplied_attributes,
-)
+from ..storage.metadata.conventions import dataset_behind, has_valid_range, owner_of_attributes, unapplied_attributes
 from ..storage.metadata.netcdf import default_fill
 from ..storage.opening.disk_array import DiskArray
-from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, CqsaError
 from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM
 from .request import Request
-
-# For a variable with a valid range, unless our own reader can read it.
-_BY_HAND = "decode it into an array v with NaN outside its valid range, and pass v.{reshape}."
 
 
 def refuse_field(request: Request, error: ArgumentError) -> None:
@@ -110,52 +100,22 @@ def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
     if hasattr(v, "reshape"):
         return f"pass v.{reshape}."
 
-    advice = _reading_advice(request, v, reshape)
-    if _is_limited(v):
-        return advice or _BY_HAND.format(reshape=reshape)
     by_xarray = "open it with xarray, and pass v.stack(cell=v.dims[1:])."
-    if not advice and not _has_default_fill(v):
-        return by_xarray
-    advice = advice or f"open it with netCDF4, and pass v[...].{reshape}."
-    if not describe_argument(v).dimensions:
-        return advice
-    return f"{advice} Or, if all of it was written, {by_xarray}"  # else its default fill values would be refused
-
-
-def _reading_advice(request: Request, v: Any, reshape: str) -> str:
-    """Return how to read the decoded values of ``v`` and ``reshape`` them; "" if that takes another library."""
     if request.argument("v").is_name:
-        return f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
-    if isinstance(v, DiskArray) and v.stored.has_parts:  # the caller may have passed a name, or a virtual dataset
-        return f"open it with cqsa.open, and pass v[...].{reshape}."
-    if _has_default_fill(v):
-        location = _location_on_disk(dataset_behind(v))
-        return f"read it, and pass cqsa.open({location!r})[...].{reshape}." if location else ""
-    # Its own library would not unpack it, or may leave missing values unmarked.
-    if unapplied_attributes(owner_of_attributes(v)) or has_valid_range(v):
-        return ""
-    return f"read it, and pass np.asanyarray(v[...]).{reshape}."
+        advice = f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
+    elif isinstance(v, DiskArray) and v.stored.has_parts:  # the caller may have passed a virtual dataset
+        advice = f"open it with cqsa.open, and pass v[...].{reshape}."
+    elif has_valid_range(v):
+        return f"decode it into an array v with NaN outside its valid range, and pass v.{reshape}."
+    elif _needs_decoding(v):
+        return by_xarray
+    else:
+        advice = f"read it, and pass np.asanyarray(v[...]).{reshape}."
+    return f"{advice} Or {by_xarray}" if describe_argument(v).dimensions else advice
 
 
-def _has_default_fill(v: Any) -> bool:
-    """Whether h5py would read the unwritten elements of the netCDF variable ``v`` as data."""
+def _needs_decoding(v: Any) -> bool:
+    """Whether the library of ``v`` would not unpack it, or would read its missing elements as data."""
     dataset = dataset_behind(v)
-    return dataset is not None and default_fill(dataset) is not None
-
-
-def _location_on_disk(dataset: Any) -> str:
-    """Return the name by which ``cqsa.open`` finds an h5py dataset; "" if it has none, as in a file object."""
-    from ..storage.h5.file_path import path_of
-    from ..storage.h5.stored import location_of
-
-    path = absolute_path(dataset.file.filename)
-    is_found = os.path.isfile(path) and path == path_of(dataset.file)
-    return location_of(dataset) if is_found else ""
-
-
-def _is_limited(v: Any) -> bool:
-    """Whether ``v``, or a part of it, has a valid range."""
-    if not isinstance(v, DiskArray):
-        return has_valid_range(v)
-    encodings = [stored.encoding for stored in v.stored.files]
-    return any(encoding is not None and encoding.limits for encoding in encodings)
+    has_default_fill = dataset is not None and default_fill(dataset) is not None
+    return has_default_fill or bool(unapplied_attributes(owner_of_attributes(v)))
