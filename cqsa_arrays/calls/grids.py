@@ -15,9 +15,9 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import windows_in
 from ..storage import Argument, Output, TokenSource
 from ..storage.arguments.dimensions import is_generated
-from ..storage.arguments.pairing import Axis, axes_of, check_axes
+from ..storage.arguments.pairing import Axis, axes_of, check_axes, check_labels
 from ..storage.base.layout import MAX_FILE_RANK, MAX_GRID_RANK
-from ..storage.coordinates.labels import WINDOW, check_column_names, check_positions, comparing, first_difference
+from ..storage.coordinates.labels import WINDOW, check_column_names, comparing, first_difference
 from ..storage.grids.column import is_from_patches
 from ..storage.grids.geometry import PatchGeometry, shape_text
 from ..storage.grids.overflow import OverflowWatch, largest_number, refuse_overflow
@@ -281,14 +281,8 @@ def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_cha
             raise ArgumentError(argument, f"the axes {names} of its {part}", expected, remedy, sentence=sentence)
         if axis.name is None or key_axis.name is None:
             continue
-        if not axis.is_comparable_with(key_axis):  # such as channels of 4 x 3 beside channels of 12
-            continue
-        try:
-            with comparing(argument, "k"):
-                check_positions(axis.labels, key_axis.labels, argument, "k", of_features=of_channels)
-        except ArgumentError as error:
-            raise error.with_remedy(remedy) from None
-        if of_channels:
+        check_labels(axis, key_axis, argument, "k", remedy, of_features=of_channels)
+        if of_channels and axis.is_comparable_with(key_axis):  # unlike channels of 4 x 3 beside channels of 12
             check_column_names(axis.labels, key_axis.labels, argument, "k")
 
 
