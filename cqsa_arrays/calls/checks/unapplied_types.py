@@ -8,10 +8,9 @@ from typing import Any
 import numpy as np
 
 from ...planner import MASKS
-from ...storage import Argument, describe_argument, unconverted
+from ...storage import describe_argument, unconverted
 from ...storage.arguments.meanings import refuse_missing_entries
 from ...storage.sources.flags import refuse_added_booleans, refuse_lost_sign
-from ...system.errors import ArgumentError
 from ..request import Pass
 
 
@@ -23,7 +22,7 @@ def check_stored_values(checked: Pass, shown_names: Mapping[str, str] | None = N
         if array.given is None or array.is_plain:
             continue
         shown = describe_argument(array, shown_names[name]) if shown_names else array
-        _refuse_doubtful_elements(shown)
+        refuse_missing_entries(shown.given, shown.role)
         if name in MASKS:
             continue
         source = checked.inputs[name]
@@ -41,27 +40,7 @@ def check_vector_values(vectors: Any, argument: str) -> None:
     array = describe_argument(vectors, argument)
     if array.is_plain:
         return
-    _refuse_doubtful_elements(array)
+    refuse_missing_entries(vectors, argument)
     dtype = getattr(vectors, "dtype", None)
     if isinstance(dtype, np.dtype):
         refuse_lost_sign(array.unapplied_types(dtype), argument)
-
-
-def _refuse_doubtful_elements(array: Argument) -> None:
-    _refuse_hidden_zeros(array)
-    refuse_missing_entries(array.given, array.role)
-
-
-def _refuse_hidden_zeros(array: Argument) -> None:
-    """Raise ArgumentError for computed floats that have zeros, and a fill value of 0.
-
-    The ratio of two bands inherits that attribute, although its zeros are data.
-    """
-    attributes = array.doubtful_zero_fills()
-    if not attributes:
-        return
-    found = f"a {' and a '.join(attributes)} of 0"
-    sentence = f"it has {found}, which arithmetic may have kept, so its zeros may be data or missing values"
-    deletions = "; ".join(f"del array.attrs[{attribute!r}]" for attribute in attributes)
-    remedy = f"If they are data, pass array.values, or {deletions}. If they are missing, pass array.where(array != 0)."
-    raise ArgumentError(array.role, found, "zeros with one meaning", remedy, sentence=sentence)

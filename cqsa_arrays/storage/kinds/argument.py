@@ -194,10 +194,6 @@ class Argument:
     def _is_read_as_hdf5(self) -> bool:
         return False
 
-    def doubtful_zero_fills(self) -> list[str]:
-        """Return the attributes that mark its zeros as missing, if it has zeros that arithmetic may have made."""
-        return []
-
     @property
     def can_mark_missing_flags(self) -> bool:
         """Whether some of its booleans may be missing."""

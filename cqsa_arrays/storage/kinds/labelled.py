@@ -11,15 +11,13 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...scoring.recipes import has_labels
 from ...system.library_internals import is_lazy_in_xarray
-from ..base.dtypes import SUPPORTED
 from ..base.layout import Layout
-from ..base.scanning import flat_pieces
 from ..boxes.memory import HostBoxes
 from ..coordinates.stored_labels import StoredLabels, UnreadableLabelsError, as_labels
-from ..libraries.dask_arrays import computed, dask_array_in, loaded
+from ..libraries.dask_arrays import dask_array_in, loaded
 from ..libraries.labelled import labelled_source, labelled_values
 from ..libraries.sliced import is_frame
-from ..metadata.conventions import is_read_by_xarray, library_of, zero_fill_attributes
+from ..metadata.conventions import library_of
 from ..sources.box_source import BoxSource
 from ..sources.source import TokenSource
 from .argument import Argument
@@ -69,12 +67,6 @@ class Frame(LabelledArray):
     def indexes(self) -> list[Any]:
         return list(self.given.axes)
 
-    def doubtful_zero_fills(self) -> list[str]:
-        frame = self.given
-        has_floats = bool(frame.attrs) and any(dtype.kind == "f" for dtype in np.ravel(frame.dtypes))
-        attributes = zero_fill_attributes(frame) if has_floats else []
-        return attributes if attributes and (frame == 0).any(axis=None) else []
-
     @property
     def can_mark_missing_flags(self) -> bool:
         return bool(self.given.ndim == 1 and self.given.dtype != np.bool_)
@@ -98,20 +90,6 @@ class XarrayArray(LabelledArray):
     @property
     def coordinates(self) -> Mapping[Any, Any] | None:
         return self.given.coords if isinstance(self.given, sys.modules["xarray"].DataArray) else None
-
-    def doubtful_zero_fills(self) -> list[str]:
-        is_computed = self.given.dtype.name in SUPPORTED and not is_read_by_xarray(self.given)
-        attributes = zero_fill_attributes(self.given) if is_computed else []
-        return attributes if attributes and self._has_zeros() else []
-
-    def _has_zeros(self) -> bool:
-        lazy = dask_array_in(self.given)
-        if lazy is not None:
-            return bool(computed((lazy == 0).any()))
-        values = self.given.data
-        if isinstance(values, np.ndarray):
-            return any((piece == 0).any() for piece in flat_pieces(values))
-        return bool((values == 0).any())
 
     @property
     def is_computed(self) -> bool:

@@ -24,7 +24,7 @@ from ...system.wording import Choice, Phrase
 from ..base.layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
 from .dataset_names import name_in_file
 from .dataset_storage import has_sequences, has_variable_length
-from .netcdf import DEFAULT_FILLS, prefilled_default
+from .netcdf import prefilled_default
 from .views import viewed_dataset
 
 if TYPE_CHECKING:
@@ -294,8 +294,6 @@ def refuse_attributes(array: Any, attributes: Mapping[str, Any], location: str, 
         remedy = f"Decode it yourself, with NaN outside its valid range, and pass that array. {deleting}"
     else:
         remedy = f"Pass the variable that xarray or netCDF4 opens: these decode the values. {deleting}"
-        if shown(attributes.get("_FillValue")) in map(repr, DEFAULT_FILLS.values()):
-            remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
     found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
     sentence = f"{location} has the attribute {_format_attributes(attributes)}, which is not applied here"
     raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy, sentence=sentence)
@@ -304,8 +302,7 @@ def refuse_attributes(array: Any, attributes: Mapping[str, Any], location: str, 
 def has_valid_range(array: Any) -> bool:
     """Whether the attributes of an open ``array`` limit its values.
 
-    Advice must not leave such an array to another library: xarray ignores all limits, and netCDF4 those that the type
-    of the variable cannot hold.
+    Advice must not leave such an array to netCDF4, which ignores limits that the type of the variable cannot hold.
     """
     owner = owner_of_attributes(array)
     attributes = attributes_of(owner)

@@ -51,7 +51,7 @@ def _remedy(doubt: Doubt, doubts: tuple[Doubt, ...], label: str) -> str:
     It has to, because ``where`` drops the file's encoding, and with it the other checks.
     """
     operators = {"": "!=", "<": ">=", ">": "<="}
-    conditions = [f"(array {operators[other.side]} {other.number!r})" for other in doubts]
+    conditions = list(dict.fromkeys(f"(array {operators[other.side]} {other.number!r})" for other in doubts))
     condition = " & ".join(conditions) if len(conditions) > 1 else conditions[0][1:-1]
     as_gaps = f"If such elements are missing, pass array.where({condition}); for ids or a table, add other=NUMBER"
     if label.startswith("mask"):
@@ -59,7 +59,9 @@ def _remedy(doubt: Doubt, doubts: tuple[Doubt, ...], label: str) -> str:
     as_data = "If they are data, pass array.values"
     if doubt.attribute == DEFAULT_FILL:
         return f"{as_gaps}. {as_data}, or array.drop_encoding(), which keeps the labels."
-    return f"{as_gaps}. {as_data}, or delete the attribute: del array.attrs[{doubt.attribute!r}]."
+    alike = [other for other in doubts if (other.number, other.side) == (doubt.number, doubt.side)]
+    deletions = "; ".join(f"del array.attrs[{other.attribute!r}]" for other in alike if other.attribute != DEFAULT_FILL)
+    return f"{as_gaps}. {as_data}, or delete the attribute: {deletions}."
 
 
 def _zero_fill_error(label: str) -> ArgumentError:

@@ -11,8 +11,18 @@ from typing import Any
 
 import numpy as np
 
+from ..base.dtypes import SUPPORTED
 from ..base.scanning import flat_pieces
-from .conventions import CF_MISSING, FILLS, is_mark, is_read_by_xarray, library_of, normalize, refuse_gain
+from .conventions import (
+    CF_MISSING,
+    FILLS,
+    is_mark,
+    is_read_by_xarray,
+    library_of,
+    normalize,
+    refuse_gain,
+    zero_fill_attributes,
+)
 from .doubts import DEFAULT_FILL, Doubt
 from .encoding import Encoding, as_unpacked, encoding_of, fills_of, no_data_of
 from .netcdf import DEFAULT_FILLS
@@ -20,13 +30,31 @@ from .valid_range import xarray_limits
 
 
 def input_encoding(array: Any, dtype: np.dtype, argument: str, elements: np.ndarray | None = None) -> Encoding | None:
-    """Return the ``encoding_of`` an open input, which also refuses the doubtful numbers of a variable of xarray.
+    """Return the ``encoding_of`` an open input, which also refuses the doubtful numbers of xarray and pandas.
 
     If only some ``elements`` are to be decoded, pass them: without such a number, they may need no encoding.
     """
     encoding = encoding_of(array, dtype, argument)
-    if library_of(array) != "xarray" or dtype.kind not in "iuf":
+    doubts = []
+    if encoding is not None and _has_computed_floats(array):
+        doubts = [Doubt(attribute, 0) for attribute in zero_fill_attributes(array)]
+        encoding = replace(encoding, fills=tuple(fill for fill in encoding.fills if fill.number != 0))
+    if library_of(array) == "xarray" and dtype.kind in "iuf":
+        doubts += _unapplied_marks(array, dtype, argument)
+    if not any(elements is None or _occurs(doubt, elements) for doubt in doubts):
         return encoding
+    return replace(encoding or Encoding(dtype, dtype, dtype), doubts=tuple(dict.fromkeys(doubts)))
+
+
+def _has_computed_floats(array: Any) -> bool:
+    """Whether its zeros may be data beside a fill value of 0. The ratio of two bands inherits that attribute."""
+    if library_of(array) == "pandas":
+        return any(dtype.kind == "f" for dtype in np.ravel(array.dtypes))
+    return library_of(array) == "xarray" and array.dtype.name in SUPPORTED and not is_read_by_xarray(array)
+
+
+def _unapplied_marks(array: Any, dtype: np.dtype, argument: str) -> list[Doubt]:
+    """Return the numbers that may mark the gaps of a variable, although xarray shows them."""
     marks = no_data_of(array, dtype, argument)
     limits = []
     if _has_encoding_of_file(array):
@@ -34,10 +62,7 @@ def input_encoding(array: Any, dtype: np.dtype, argument: str, elements: np.ndar
             refuse_gain(array, "an array", argument)
         marks |= _other_fills(array) | _default_fill(array)
         limits = _limits(array, argument)
-    doubts = [Doubt(fill.attribute, fill.number) for fill in fills_of(marks, Encoding(dtype, dtype, dtype))] + limits
-    if not any(elements is None or _occurs(doubt, elements) for doubt in doubts):
-        return encoding
-    return replace(encoding or Encoding(dtype, dtype, dtype), doubts=tuple(doubts))
+    return [Doubt(fill.attribute, fill.number) for fill in fills_of(marks, Encoding(dtype, dtype, dtype))] + limits
 
 
 def _has_encoding_of_file(array: Any) -> bool:

@@ -280,7 +280,7 @@ CALLS = {
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_each_call_refuses_zeros_that_may_be_data(call):
-    with pytest.raises(ArgumentError, match="zeros may be data"):
+    with pytest.raises(ArgumentError, match="the number 0, which equals its attribute _FillValue"):
         call(xr.DataArray(WITH_ZEROS, dims=DIMS, attrs={"_FillValue": 0}))
 
 
@@ -311,11 +311,26 @@ def test_each_call_refuses_nodata_if_it_occurs(use, is_lazy):
 def test_the_advice_gives_these_zeros_either_meaning(make, attribute):
     array = make(WITH_ZEROS)
     array.attrs[attribute] = 0.0
-    with pytest.raises(ArgumentError, match=rf"del array.attrs\['{attribute}'\].* array.where\(array != 0\)"):
+    with pytest.raises(ArgumentError, match=rf"array.where\(array != 0(\.0)?\).* del array.attrs\['{attribute}'\]"):
         cqsa.attention(X, X, array)
     assert_read_as(array.where(array != 0), EXPECTED)
     del array.attrs[attribute]
     assert_read_as(array, WITH_ZEROS)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_the_advice_deletes_each_attribute_that_marks_the_zeros(dtype):
+    array = xr.DataArray(WITH_ZEROS.astype(dtype), attrs={"_FillValue": 0, "missing_value": 0, "nodata": 0})
+    with pytest.raises(ArgumentError) as refusal:
+        cqsa.attention(X, X, array)
+    exec(re.search(r"(del .*)\.", str(refusal.value))[1], {"array": array})
+    assert_read_as(array, WITH_ZEROS)
+
+
+def test_equal_limits_are_decoded_by_the_packing_of_each_variable():
+    for scale in (1.0, 0.1, 10.0):
+        write_variable("i2", np.where(IS_GAP, 100, COUNTS), valid_range=np.int16([1, 99]), scale_factor=scale)
+        assert_has_gaps(xr.load_dataset("v.nc").v, EXPECTED * scale)
 
 
 @pytest.mark.parametrize("chunks", [None, {}])
