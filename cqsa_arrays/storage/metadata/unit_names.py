@@ -209,6 +209,8 @@ def _sizes_by_base(word: str) -> dict[str, float]:
     name = word.lower()
     if name.removesuffix("v") in _PARTS_OF_ONE:  # "ppmv" is by volume
         return {"1": _PARTS_OF_ONE[name.removesuffix("v")]}
+    if name in ("asl", "amsl"):  # above sea level, like "msl"
+        return {}
     sizes = {}
     for (short, long), factor in (_PREFIXES | _RARE_PREFIXES).items():
         if word.startswith(short) and word != short:

@@ -50,6 +50,8 @@ def in_folder(tmp_path, monkeypatch, caplog):
         ("mV", "millivolt", "unknown", "unknown"),
         ("mg/L", "ug/mL", "unknown", "unknown"),
         ("Psu", "psu", "unknown", "unknown"),
+        ("m asl", "m msl", "unknown", "unknown"),
+        ("m amsl", "m msl", "unknown", "unknown"),
         ("mum", "um", "unknown", "unknown"),
         ("ppm", "ppmv", "unknown", "unknown"),
         ("ppt", "permille", "unknown", "unknown"),
