@@ -279,9 +279,14 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_each_call_refuses_zeros_that_may_be_data(call):
+@pytest.mark.parametrize("kind", ["NumPy", "Dask", "table"])
+def test_each_call_refuses_zeros_that_may_be_data(kind, call):
+    if kind == "table" and call is on_cluster:
+        pytest.skip("a cluster takes no tables")
+    array = pd.DataFrame(WITH_ZEROS) if kind == "table" else xr.DataArray(WITH_ZEROS, dims=DIMS)
+    array.attrs["_FillValue"] = 0
     with pytest.raises(ArgumentError, match="the number 0, which equals its attribute _FillValue"):
-        call(xr.DataArray(WITH_ZEROS, dims=DIMS, attrs={"_FillValue": 0}))
+        call(array.chunk(time=8) if kind == "Dask" else array)
 
 
 USES = {
