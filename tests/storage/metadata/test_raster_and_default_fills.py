@@ -246,6 +246,14 @@ def test_a_gain_that_is_applied_neutral_or_alone_is_not_refused():
         assert_read_as(zarr.create_array({}, data=COUNTS, attributes=attributes), COUNTS)
 
 
+@pytest.mark.parametrize("geometry", [{"offset": [100, 200]}, {"scale": [0.5, 0.5]}])
+def test_the_position_and_the_size_of_cells_are_no_packing(geometry):
+    write_variable("i2", COUNTS, nodata=-99, **geometry)
+    opened = zarr.create_array({}, data=COUNTS, attributes={"_FillValue": -99, **geometry})
+    for v in ("v.nc:/v", xr.load_dataset("v.nc").v, opened):
+        assert_read_as(v, COUNTS)
+
+
 def test_the_packing_of_hdf_eos_is_refused_through_xarray_until_it_is_applied():
     write_variable("i2", COUNTS, ScaleFactor=0.5)
     v = xr.load_dataset("v.nc").v
@@ -271,9 +279,14 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_each_call_refuses_zeros_that_may_be_data(call):
-    with pytest.raises(ArgumentError, match="zeros may be data"):
-        call(xr.DataArray(WITH_ZEROS, dims=DIMS, attrs={"_FillValue": 0}))
+@pytest.mark.parametrize("kind", ["NumPy", "Dask", "table"])
+def test_each_call_refuses_zeros_that_may_be_data(kind, call):
+    if kind == "table" and call is on_cluster:
+        pytest.skip("a cluster takes no tables")
+    array = pd.DataFrame(WITH_ZEROS) if kind == "table" else xr.DataArray(WITH_ZEROS, dims=DIMS)
+    array.attrs["_FillValue"] = 0
+    with pytest.raises(ArgumentError, match="the number 0, which equals its attribute _FillValue"):
+        call(array.chunk(time=8) if kind == "Dask" else array)
 
 
 USES = {
@@ -303,11 +316,26 @@ def test_each_call_refuses_nodata_if_it_occurs(use, is_lazy):
 def test_the_advice_gives_these_zeros_either_meaning(make, attribute):
     array = make(WITH_ZEROS)
     array.attrs[attribute] = 0.0
-    with pytest.raises(ArgumentError, match=rf"del array.attrs\['{attribute}'\].* array.where\(array != 0\)"):
+    with pytest.raises(ArgumentError, match=rf"array.where\(array != 0(\.0)?\).* del array.attrs\['{attribute}'\]"):
         cqsa.attention(X, X, array)
     assert_read_as(array.where(array != 0), EXPECTED)
     del array.attrs[attribute]
     assert_read_as(array, WITH_ZEROS)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_the_advice_deletes_each_attribute_that_marks_the_zeros(dtype):
+    array = xr.DataArray(WITH_ZEROS.astype(dtype), attrs={"_FillValue": 0, "missing_value": 0, "nodata": 0})
+    with pytest.raises(ArgumentError) as refusal:
+        cqsa.attention(X, X, array)
+    exec(re.search(r"(del .*)\.", str(refusal.value))[1], {"array": array})
+    assert_read_as(array, WITH_ZEROS)
+
+
+def test_equal_limits_are_decoded_by_the_packing_of_each_variable():
+    for scale in (1.0, 0.1, 10.0):
+        write_variable("i2", np.where(IS_GAP, 100, COUNTS), valid_range=np.int16([1, 99]), scale_factor=scale)
+        assert_has_gaps(xr.load_dataset("v.nc").v, EXPECTED * scale)
 
 
 @pytest.mark.parametrize("chunks", [None, {}])
