@@ -11,7 +11,7 @@ from glob import escape, glob
 from ..planner import Plan
 from ..storage.base.output_names import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..storage.writing.creation import stored_bytes
-from ..storage.writing.leftovers import check_part
+from ..storage.writing.leftovers import check_part, remove_leftover
 from ..storage.writing.output import require_output_space
 from ..system.errors import StorageError
 from .ending import drop_call, jobs_of_calls
@@ -44,6 +44,7 @@ def restart(last: Setup, stop: Stop, plans: Sequence[Plan], earlier_bytes: int =
         output_bytes = stored_bytes(spec.outputs, spec.tables) + spec.table_bytes if is_beside_output else 0
         require_space(states_folder, plan, output_bytes - freed_for_states)
     drop_call(out, stop, overwrite=last.overwrite)
+    remove_leftover(out + PART_SUFFIX, of_job=True, restarts=True)  # a copy of a job has lost the link to it
 
 
 def _freed_bytes(out: str, folder: str) -> int:

@@ -1,7 +1,7 @@
 """Tell the unfinished files of killed calls from other files named ``OUT.part``, and remove only the former.
 
 A call ends its file with ``MARK``, and cuts that off once the result is complete. Jobs and copies open their files
-again, which that would hinder. An attribute identifies these, and a job has the mark in place of its last elements.
+again, which a mark would hinder. An attribute identifies these. That of a job counts only in a restart.
 """
 
 from __future__ import annotations
@@ -29,8 +29,6 @@ else:
 
 # It is shorter than the header of any format, which replaces a mark at the start of a file.
 MARK = b"cqsa: unfinished"
-# The mark of a job is looked for this far from the end. Attributes and coordinates may follow it.
-_TAIL_BYTES = 1 << 20
 _RESUMED_ATTRIBUTES = ("job", "conversion")
 # The first bytes of the record in which ``convert`` counts its blocks.
 _RECORD_START = b'{"format":'
@@ -56,15 +54,14 @@ def remove_mark(descriptor: int) -> None:
         os.ftruncate(descriptor, end)
 
 
-def _is_leftover(part: str) -> bool:
+def _is_leftover(part: str, *, restarts: bool = False) -> bool:
     """Whether the regular file ``part`` is empty, or an unfinished output of any release."""
     try:
         with open(part, "rb", opener=host.open_file) as file:
             start = file.read(len(MARK))
             size_bytes = file.seek(0, os.SEEK_END)
-            file.seek(max(size_bytes - _TAIL_BYTES, 0))
-            tail = file.read()
-            if not start or start == MARK or tail.endswith(MARK):
+            file.seek(max(size_bytes - len(MARK), 0))
+            if not start or MARK in (start, file.read()):
                 return True
         names = (*_RESUMED_ATTRIBUTES, "creator", "synthetic")
         attributes = (flat_file(part) or hdf5.read_structure(part, (), names)).attributes
@@ -72,8 +69,8 @@ def _is_leftover(part: str) -> bool:
         return not os.path.lexists(part)  # its call may have ended meanwhile
     if is_own_creator(attributes.get("creator")) and Quirks.of_output(attributes).is_before_0_11:
         return True  # these releases wrote no mark
-    if attributes.get("job") is not None:
-        return MARK in tail
+    if attributes.get("job") is not None:  # its job's folder is gone, or it is a result that the user has renamed
+        return restarts
     # HDF5 drops the mark when ``make`` adds chunks.
     return attributes.get("synthetic") is not None or not needs_mark(attributes)
 
@@ -98,7 +95,7 @@ def check_part(part: str, *, of_job: bool) -> None:
         remedy = "Wait for that call, or choose another name."
         raise ArgumentError("out", found, "a new file", remedy, sentence=sentence)
     if not of_job and not _is_leftover(part):
-        raise _foreign_file_error(part, "a complete result or a file of another program")
+        raise _foreign_file_error(part, "a complete result, the output of a job, or a file of another program")
 
 
 def check_copy_record(path: str) -> None:
@@ -119,13 +116,13 @@ def _foreign_file_error(path: str, what: str) -> ArgumentError:
     )
 
 
-def remove_leftover(part: str, *, of_job: bool = False) -> None:
+def remove_leftover(part: str, *, of_job: bool = False, restarts: bool = False) -> None:
     """Remove the unfinished file that an earlier run left at ``part``, and any Zarr store begun from it.
 
     Raises as ``check_part``.
     """
     check_part(part, of_job=of_job)
-    if os.path.lexists(part) and _is_leftover(part):
+    if os.path.lexists(part) and _is_leftover(part, restarts=restarts):
         host.remove(part)
         for staging in glob.glob(f"{glob.escape(part)}.new-{'[0-9a-f]' * 8}"):
             shutil.rmtree(staging, ignore_errors=True)

@@ -26,7 +26,7 @@ from ..metadata.coordinate_variable import Variable
 from ..sources.stored_array import Output
 from . import zarr_output
 from .creation import contiguous_offsets, create_contiguous, extension_of, require_room, stored_bytes
-from .leftovers import MARK, remove_leftover, remove_mark
+from .leftovers import remove_leftover, remove_mark
 from .partfile import check_netcdf_dtype, check_target
 
 
@@ -138,10 +138,6 @@ class OutputFile:
             output_file.file.is_temporary = not sync
             if not is_of_job:  # a job's workers share their file; any other is locked, so that no other call removes it
                 mark_in_use(output_file.file.descriptor, part)
-            else:
-                last = max((rows.place for rows in output_file.data_sets), key=lambda place: place.stop)
-                if len(last) >= len(MARK):  # the result overwrites it
-                    output_file.file.write_from(np.frombuffer(MARK, np.uint8), last.stop - len(MARK))
             copied = [output for output in outputs if output.source is not None]
             if copied:
                 for output in copied:

@@ -62,11 +62,14 @@ def test_the_file_of_a_killed_command_is_removed(line, capsys):
 
 
 @pytest.mark.parametrize("out", OUTPUTS)
-def test_the_file_of_a_job_whose_folder_is_gone_is_removed(out):
+def test_the_file_of_a_job_whose_folder_is_gone_is_removed_by_a_restart(out):
     with pytest.raises(cqsa.JobStopped):
         assert_computes(out, durable=True, max_time=0)
+    assert MARK not in Path(f"{out}.part").read_bytes()
     shutil.rmtree(f"{out}.job")
-    assert_computes(out)
+    with pytest.raises(cqsa.ArgumentError, match=r"the output of a job.*remove that file"):
+        assert_computes(out)
+    assert_computes(out, durable=True, restart=True)
     assert os.listdir() == [out]
 
 
