@@ -32,7 +32,7 @@ from ..metadata.coordinate_variable import plain_value
 from ..metadata.dataset_names import name_in_file
 from ..metadata.dataset_storage import has_external_files, has_variable_length, storage_kind
 from ..metadata.encoding import encoding_of, unapplied_type
-from ..metadata.layout_attribute import stated_layout
+from ..metadata.layout_attribute import StatedLayout, refuse_doubtful_layout, stated_layout
 from ..metadata.netcdf import netcdf_shape, scales_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
@@ -89,7 +89,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         filters = tuple(filter_name.decode() for _, _, _, filter_name in pipeline)
         unreadable = missing_filters(dataset)
         dimension_names = dimensions(dataset)
-        layout_attribute = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else None
+        stated = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else StatedLayout()
         units = stated_unit(dataset.attrs)
         times = time_unit(dataset.attrs) if units else None
         calendar = stated_calendar(dataset.attrs) if units else ""
@@ -101,7 +101,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
     if kind != "virtual" and is_grid_only(layout, len(shape)):
         axes = NO_LAYOUT
     else:
-        axes = _layout(layout_attribute, layout, len(shape), argument, location)
+        axes = _layout(stated.name, layout, len(shape), argument, location)
     path = path_of(dataset.file)
     status = status_at(dataset.file, path)
     size = math.prod(shape) * dtype.itemsize
@@ -139,6 +139,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         holds_flags=flags is not None,
         nan_fill=nan_fill,
         calendar=calendar,
+        layout_doubt=stated.doubt,
     )
 
 
@@ -179,10 +180,12 @@ def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | L
     check_view(dataset, argument)
     location = location_of(dataset)
     with storage_errors(location):
+        stated = StatedLayout()
         if layout is None:
             refuse_reversed_axes(dataset, location, argument)
-        attribute = None if layout else stated_layout(dataset.attrs, dimensions(dataset), dataset.shape, location)
-        return _layout(attribute, layout, rank, argument, location)
+            stated = stated_layout(dataset.attrs, dimensions(dataset), dataset.shape, location)
+        refuse_doubtful_layout(stated.doubt)
+        return _layout(stated.name, layout, rank, argument, location)
 
 
 def location_of(dataset: h5py.Dataset) -> str:

@@ -12,7 +12,7 @@ from ..base.archives import READ_ERRORS
 from ..base.layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
 from ..libraries.sliced import LazyArray
 from ..metadata.conventions import dataset_behind, has_base, library_of, missing_marks
-from ..metadata.layout_attribute import stated_layout
+from ..metadata.layout_attribute import refuse_doubtful_layout, stated_layout
 from ..metadata.netcdf import is_short
 from ..sources.box_source import BoxSource
 from ..sources.source import TokenSource
@@ -116,7 +116,8 @@ class ZarrArray(InLibraryFile):
         array = self.given
         if array.ndim <= 1:
             return None
-        name = stated_layout(array.attrs, self.dimensions, array.shape, str(array.store_path))
+        name, doubt = stated_layout(array.attrs, self.dimensions, array.shape, str(array.store_path))
+        refuse_doubtful_layout(doubt)
         is_usable = isinstance(name, str) and name in LAYOUTS + LSE_LAYOUTS and len(name) == array.ndim
         return Layout(name) if is_usable else None
 

@@ -21,6 +21,7 @@ from ..metadata.conventions import is_hdf5_text
 from ..metadata.dataset_names import name_in_file
 from ..metadata.dataset_storage import is_virtual
 from ..metadata.encoding import encoding_of
+from ..metadata.layout_attribute import refuse_doubtful_layout
 from ..metadata.netcdf import netcdf_shape, read_padded
 from ..metadata.views import viewed_dataset
 from ..opening.array_reading import read_wanted
@@ -177,6 +178,7 @@ class Hdf5Dataset(Hdf5View):
         refuse_flags(stored, self.role)
         DiskArray(stored).check_has_tokens(self.role)
         refuse_reversed_array(stored, self.role)
+        refuse_doubtful_layout(stored.layout_doubt)
         if stored.offset is not None:
             return DiskArray(stored).source()
         stored.check_readable()

@@ -26,6 +26,7 @@ from ..libraries.wrappers import unit_of
 from ..lookup.inspection import Locking, array_names, opened, opened_dataset
 from ..metadata.dataset_storage import is_virtual
 from ..metadata.encoding import UnappliedType
+from ..metadata.layout_attribute import refuse_doubtful_layout
 from ..opening.disk_array import DiskArray
 from ..opening.named import dataset as named_dataset
 from ..opening.named import refuse_parts
@@ -108,6 +109,8 @@ class OpenedArray(Argument):
         element_dtype(array.dtype, role)
         refuse_flags(array.stored, role)
         array.check_has_tokens(role)
+        if layout is None:
+            refuse_doubtful_layout(array.stored.layout_doubt)
         if layout is not None or array.ndim <= 1:  # the axis of a vector depends on the role
             if not isinstance(layout, str):  # only the user's own layout settles the order of MATLAB's axes
                 refuse_reversed_array(array.stored, role)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...system.errors import ArgumentError
 from ..base.layout import DEFAULT_LAYOUTS, Layout
@@ -19,6 +19,20 @@ from .coordinate_variable import plain_value
 logger = logging.getLogger("cqsa_arrays")
 
 RECORD = "cqsa_layout"
+
+
+class StatedLayout(NamedTuple):
+    """The ``name`` of a layout, of any type, or None. A ``doubt`` says why the default layout would miss the tokens."""
+
+    name: Any = None
+    doubt: str = ""
+
+
+def refuse_doubtful_layout(doubt: str) -> None:
+    """Raise ArgumentError if there is a ``doubt``. It matters only to those who read tokens."""
+    if doubt:
+        remedy = "Say where its tokens are: pass layout."
+        raise ArgumentError("layout", "none", "the order of its axes", remedy, sentence=doubt)
 
 
 def layout_attributes(
@@ -37,37 +51,32 @@ def layout_attributes(
 
 def stated_layout(
     attributes: Mapping[str, Any], dimensions: Sequence[str] | None, shape: Sequence[int], location: str
-) -> Any:
-    """Return the layout that the ``attributes`` of an array state, of any type; None if they state none that holds.
-
-    Raises ArgumentError for a transposed output whose tokens are not where the default layout has them.
-    """
+) -> StatedLayout:
+    """Return the layout that the ``attributes`` of an array state, if it still holds."""
     stated = attributes.get("layout")
     if RECORD not in attributes:
-        return stated
+        return StatedLayout(stated)
     try:
         record = json.loads(plain_value(attributes[RECORD]))
         recorded = str(record["layout"])
         is_copy = "has_copy" in record and str(plain_value(stated)) == recorded
         if stated is not None and not is_copy:
-            return stated
+            return StatedLayout(stated)
         if not _have_moved(record["dimensions"], record["shape"], dimensions, shape):
-            return recorded
+            return StatedLayout(recorded)
     except (ValueError, TypeError, LookupError, RecursionError):  # a damaged record
-        return stated
+        return StatedLayout(stated)
     default = DEFAULT_LAYOUTS.get(len(shape))
     if default is not None and len(recorded) == len(shape) and recorded != default.name:
         remedy = f"delete the attribute {RECORD} and set layout" if is_copy else "set the attribute layout"
-        if _are_other_tokens(record, default.name.index("n"), dimensions or (), shape):
-            sentence = f"{location} was transposed after it was written in the layout {recorded!r}"
-            advice = f"Say where its tokens are: pass layout, or {remedy}."
-            raise ArgumentError("layout", "none", "the order of its axes", advice, sentence=sentence)
         logger.warning(
             "%s was transposed after it was written in the layout %r, so its dimensions (%s) are read as %s. To read"
             " them in another way, pass layout, or %s",
             location, recorded, ", ".join(dimensions or ()), default.axes, remedy,
         )  # fmt: skip
-    return None
+        if _are_other_tokens(record, default.name.index("n"), dimensions or (), shape):
+            return StatedLayout(doubt=f"{location} was transposed after it was written in the layout {recorded!r}")
+    return StatedLayout()
 
 
 def _are_other_tokens(record: Mapping[str, Any], axis: int, names: Sequence[str], shape: Sequence[int]) -> bool:

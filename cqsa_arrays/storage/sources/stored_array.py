@@ -155,6 +155,8 @@ class StoredArray:
     """The time of the file in which a Zarr 2 array has its attributes; see ``attributes_time_ns``."""
     matched_name: str = field(default="", compare=False)
     """The name by which a pattern has sorted it. The parts of a stored job have none: their order is settled."""
+    layout_doubt: str = field(default="", compare=False)
+    """Why its default layout would miss its tokens. A call then needs a layout, but its elements can be read."""
 
     @property
     def has_parts(self) -> bool:
@@ -182,7 +184,7 @@ class StoredArray:
 
     def in_layout(self, layout: Layout) -> StoredArray:
         """Return the array with its axes interpreted as ``layout``, which leaves no doubt about their order."""
-        return replace(self, layout=layout, reversed_by="")._joined_again()
+        return replace(self, layout=layout, reversed_by="", layout_doubt="")._joined_again()
 
     def _joined_again(self) -> StoredArray:
         """Return the array with the shape that its parts have if they are joined along its present token axis."""

@@ -40,7 +40,7 @@ from ..metadata.conventions import (
     stated_calendar,
 )
 from ..metadata.encoding import Encoding, encoding_of, unapplied_type
-from ..metadata.layout_attribute import stated_layout
+from ..metadata.layout_attribute import StatedLayout, stated_layout
 from ..metadata.quantities import stated_unit
 from ..metadata.times import time_unit
 from ..sources.box_source import BoxSource
@@ -269,11 +269,8 @@ def stored(
     ignored_encoding = describe_encoding(array) if undecoded else ""
     dtype = np.dtype(array.dtype.name) if ignored_encoding else element_type(array, argument)
     encoding = None if ignored_encoding else encoding_of(array, dtype, argument, path)
-    if is_grid_only(layout, array.ndim):
-        axes = NO_LAYOUT
-    else:
-        layout = layout or stated_layout(array.attrs, dimensions(array), array.shape, path)
-        axes = stored_layout(layout, array.ndim, argument)
+    stated = StatedLayout(layout) if layout else stated_layout(array.attrs, dimensions(array), array.shape, path)
+    axes = NO_LAYOUT if is_grid_only(layout, array.ndim) else stored_layout(stated.name, array.ndim, argument)
     return StoredArray(
         path=absolute_path(file), name=name, shape=tuple(array.shape), layout=axes,
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
@@ -282,7 +279,7 @@ def stored(
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
         units=stated_unit(array.attrs), unapplied_type=unapplied_type(array, dtype, encoding),
         time_unit=time_unit(array.attrs), calendar=stated_calendar(array.attrs),
-        nan_fill=nan_fill_of(array, dtype),
+        nan_fill=nan_fill_of(array, dtype), layout_doubt=stated.doubt,
     )  # fmt: skip
 
 

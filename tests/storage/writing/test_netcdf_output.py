@@ -227,10 +227,15 @@ def test_a_transposed_output_needs_a_layout_if_other_tokens_would_be_read(out, n
     smooth(field(), out, layout="nhd")
     turned = load(out).out.transpose(*order).rename(names)
     name = by_name(turned.drop_encoding(), "copy.zarr" if out.endswith(".zarr") else "copy.nc")
-    with pytest.raises(cqsa.ArgumentError, match=r"was transposed after.*pass layout"):
-        cqsa.attention(name, name, name)
     expected = cqsa.attention(*[turned.values] * 3, layout="nhd")
-    np.testing.assert_allclose(cqsa.attention(name, name, name, layout="nhd"), expected, atol=1e-5)
+    for given in (name, cqsa.open(name), cqsa.open([name])):
+        with pytest.raises(cqsa.ArgumentError, match=r"was transposed after.*pass layout"):
+            cqsa.attention(given, given, given)
+        np.testing.assert_allclose(cqsa.attention(given, given, given, layout="nhd"), expected, atol=1e-5)
+    np.testing.assert_allclose(cqsa.attention(*[cqsa.open(name, layout="nhd")] * 3), expected, atol=1e-5)
+    # Its elements need no layout.
+    np.testing.assert_array_equal(cqsa.open(name)[...], turned.values)
+    assert cqsa.compare(name, turned.values).passed
 
 
 @pytest.mark.parametrize("out", ["out.nc", "out.zarr"])
