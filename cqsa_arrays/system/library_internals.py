@@ -144,11 +144,15 @@ def xarray_vectorized_selection(array: Any) -> tuple[Any, tuple[np.ndarray, ...]
     return None
 
 
-def xarray_selected_indices(array: Any) -> Iterator[np.ndarray]:
-    """Yield the arrays of indices by which a lazy DataArray or Variable has been selected or transposed."""
-    for layer in _xarray_layers(array):
-        key = getattr(getattr(layer, "key", None), "tuple", ())
-        yield from (indices for indices in key if isinstance(indices, np.ndarray))
+def xarray_selections(array: Any) -> list[tuple[Any, ...]]:
+    """Return the keys by which a lazy DataArray or Variable has been selected or transposed, the outermost first."""
+    keys = (getattr(layer, "key", None) for layer in _xarray_layers(array))
+    return [key.tuple for key in keys if key is not None and hasattr(key, "tuple")]
+
+
+def xarray_selected_indices(array: Any) -> list[np.ndarray]:
+    """Return the arrays of indices in those keys."""
+    return [indices for key in xarray_selections(array) for indices in key if isinstance(indices, np.ndarray)]
 
 
 def netcdf4_engine_handle(array: Any) -> Any:
@@ -272,6 +276,11 @@ def _parts_of(task: Any) -> Iterator[Any]:
 def dask_has_used_generator(parts: Iterable[Any]) -> bool:
     """Whether the ``dask_task_parts`` are those of ``Generator.choice``, whose state advances with each compute."""
     return any(type(part).__name__ == "function" and part.__name__ == "_choice_rng" for part in parts)
+
+
+def dask_called_methods(parts: Iterable[Any]) -> set[str]:
+    """Return the names of the methods that these ``dask_task_parts`` call by name."""
+    return {part.method for part in parts if type(part).__name__ == "methodcaller" and hasattr(part, "method")}
 
 
 def dask_largest_chunk_bytes(array: Any) -> int:

@@ -117,6 +117,7 @@ def test_lazy_selections_of_xarray_tell_their_indices_and_their_variable(xarray,
         selected = file["x"][[3, 0, 1]]
         assert internals.is_lazy_in_xarray(selected)
         assert [indices.tolist() for indices in internals.xarray_selected_indices(selected)] == [[3, 0, 1]]
+        assert internals.xarray_selections(file["x"][1:3])[-1][0] == slice(1, 3, 1)
         assert internals.xarray_vectorized_selection(selected) is None
         whole, indices = internals.xarray_vectorized_selection(selected.transpose())
         assert np.array_equal(whole.values[indices], X[[3, 0, 1]].T)
@@ -188,6 +189,13 @@ def test_dask_still_names_the_tasks_of_a_shuffle_so(dask_array, mark):
 def test_an_optimized_dask_array_is_traced_to_its_source(dask_array, dataset, step, inline):
     [optimized] = pytest.importorskip("dask").optimize(step(dask_array.from_array(dataset, 2, inline_array=inline)))
     assert list(backing_arrays(optimized)) == [dataset]
+
+
+def test_dask_called_methods_are_those_of_a_delayed_object(dask_array):
+    import dask
+
+    lazy = dask_array.from_delayed(dask.delayed(X).copy(), X.shape, X.dtype)
+    assert internals.dask_called_methods(internals.dask_task_parts(lazy)) == {"copy"}
 
 
 def test_dask_largest_chunk_bytes_are_those_of_the_source(dask_array):

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from ...system.errors import StorageError, as_storage_error
-from ...system.library_internals import is_lazy_in_xarray, xarray_wrapped
+from ...system.library_internals import is_lazy_in_xarray, xarray_selections
 from ..metadata.conventions import library_of
 from .backing import backing_arrays
 
@@ -75,10 +75,8 @@ def check_backing_chunks(array: Any, argument: str) -> None:
 
 def _selected_keys(array: Any, backing: Any) -> Iterator[str]:
     """Yield the keys of the chunks that xarray has selected from ``backing`` along each axis; for Dask, all keys."""
-    selection: Any = [slice(None)] * backing.ndim
-    while library_of(array) == "xarray":
-        selection = getattr(getattr(array, "key", None), "tuple", selection)
-        array = xarray_wrapped(array)
+    selections = xarray_selections(array)
+    selection = selections[-1] if selections else (slice(None),) * backing.ndim
     for indices in product(*map(_chunk_indices, selection, backing.shape, backing.chunks)):
         yield posixpath.join(backing.path, backing.metadata.encode_chunk_key(indices))
 

@@ -17,7 +17,12 @@ import ml_dtypes
 import numpy as np
 
 from ...system.errors import ArgumentError
-from ...system.library_internals import dask_has_unordered_shuffle, dask_has_used_generator, dask_task_parts
+from ...system.library_internals import (
+    dask_called_methods,
+    dask_has_unordered_shuffle,
+    dask_has_used_generator,
+    dask_task_parts,
+)
 from ..base.dtypes import SUPPORTED
 from ..metadata.conventions import library_of
 from .dask_arrays import computed, dask_array_in
@@ -97,7 +102,7 @@ def _refusal(argument: str, cause: str) -> ArgumentError:
 
 def _may_change(parts: Sequence[Any]) -> bool:
     """Whether these functions and constants of tasks hold a function of the user, a generator or pandas' sample."""
-    methods = {part.method for part in parts if library_of(part) == "dask" and hasattr(type(part), "method")}
+    methods = dask_called_methods(parts)
     if "sample" in methods or (methods and not _KNOWN_LIBRARIES.issuperset(map(library_of, parts))):
         return True  # Dask calls a method by its name, perhaps of an object of the user
     waiting = list(parts)

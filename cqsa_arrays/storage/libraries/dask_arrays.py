@@ -96,10 +96,7 @@ def computing_with(compute: Callable[[Any], Any]) -> Iterator[None]:
 
 def computed_in_caller(collection: Any) -> Any:
     """Return the value of ``collection``, whose tasks all run on the calling thread."""
-    import dask.local
-
-    # Given the name "synchronous" instead of its function, Dask 2024.8 warns if there is a default client.
-    return collection.compute(scheduler=dask.local.get_sync)
+    return collection.compute(scheduler="synchronous")
 
 
 def _can_replace_threads(collection: Any) -> bool:
