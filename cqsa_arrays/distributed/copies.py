@@ -11,16 +11,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
+from string import digits
 from typing import Any
 
 import numpy as np
 
 from ..calls.request import Request
+from ..durable import stored_request
 from ..durable.records.call_record import is_unfinished
 from ..storage import check_target, describe_argument
 from ..storage.arguments.coordinates import coordinates_of
 from ..storage.arguments.dimensions import is_file_name
 from ..storage.arguments.places import places_behind
+from ..storage.arguments.unchanged import only_reads
 from ..storage.base.dtypes import BFLOAT16
 from ..storage.coordinates.stored_labels import LEVELS
 from ..storage.kinds.labelled import pandas_index
@@ -32,7 +35,7 @@ from ..storage.metadata.coordinate_variable import TEXT, Variable, omitted_on_er
 from ..storage.metadata.encoding import Encoding
 from ..storage.metadata.shown_numbers import input_encoding
 from ..storage.writing.creation import no_room_error
-from ..storage.zarr.store import ZARR_METADATA, metadata_file
+from ..storage.zarr.store import ZARR_METADATA, dimensions, metadata_file
 from ..system.disks import rename_folder, require_free_space
 from ..system.errors import ArgumentError, StorageError, as_storage_error
 from ..system.library_internals import dask_has_same_tasks
@@ -55,13 +58,13 @@ def is_copied(array: Any) -> bool:
 class Copies:
     """Writes arrays block by block to the folder ``out + ".inputs"``. ``compute`` returns the value of a Dask array.
 
-    An unfinished job reuses the copies that were written for it, unless a file behind an array is newer. Otherwise
-    arrays are written again: a copy is named after its Dask array, but the data behind that name may have changed.
+    A copy is named after its Dask array, but other values may have that name, and the same values another. So an
+    unfinished job compares its copies with the arrays, unless these are read unchanged from files that are older.
     """
 
     def __init__(self, compute: Callable[[Any], Any] = computed_in_caller) -> None:
         self.compute = compute
-        self._written: set[str] = set()
+        self._written: dict[str, str] = {}  # by the store of an array, the one that has its values
         self._read_backs: dict[str, Any] = {}
         self._arrays_by_name: dict[str, list[Any]] = {}
 
@@ -77,9 +80,37 @@ class Copies:
                 dtype = element_type(array, argument)  # a packed variable of netCDF4 declares integers
             with as_storage_error(f"{argument} cannot be copied to {store}"):
                 compute = self.compute if is_distributed else computed_in_caller
-                _copy(chunked, dtype, argument, store, request, compute)
-        self._written.add(store)
-        return _values_in(store, array)
+                earlier = self._earlier_store(array, argument, store, request)
+                self._written[store] = _copy(chunked, dtype, argument, store, earlier, request, compute)
+        elif store not in self._written and is_distributed and request.options.check_inputs != "trust":
+            self._compare_with_copy(array, argument, store, request.out)
+        return _values_in(self._written.setdefault(store, store), array)
+
+    def _earlier_store(self, array: Any, argument: str, store: str, request: Request) -> str:
+        """Return the unhashed copy that an unfinished job has for ``argument`` if ``store`` is new; else ``store``."""
+        if os.path.exists(store) or request.options.restart or not is_unfinished(request.out):
+            return store
+        _, records, _ = stored_request(request.out)
+        values = "" if is_lazy(array) else f"/{VALUES}"
+        stores = []
+        for name, record in records.items():
+            match = re.search(rf"\.inputs/([^/]+){values}/zarr\.json$", record.relative or "")
+            if match and record.full is None and name.rstrip(digits) == argument:
+                stores.append(f"{request.out}.inputs/{match[1]}")
+        # Of several masks, take the first that no array has claimed.
+        return min(stores, key=lambda earlier: earlier in self._written.values(), default=store)
+
+    def _compare_with_copy(self, array: Any, argument: str, store: str, out: str) -> None:
+        """Raise StorageError if ``array`` computes other values than its copy, which stands in for lost files."""
+        import zarr
+
+        files = {place.file for place in places_behind(array)}
+        if only_reads(array, files) or not all(map(os.path.exists, files)):
+            return
+        with as_storage_error(f"{argument} cannot be compared with {store}"), suppress(FileNotFoundError):
+            old = zarr.open_array(_values_in(store, array), mode="r")
+            if _any_block(array, partial(_write_block, new=None, old=old, argument=argument), self.compute):
+                raise _other_values_error(argument, out)
 
     def read_back(self, array: Any, request: Request) -> Any:
         """Return an array like ``array`` whose values come from its copy, if Dask computes it and it has a copy.
@@ -92,7 +123,8 @@ class Copies:
         if not self._has_copy(store, array, request):
             return array
         if store not in self._read_backs:  # inputs of the same array must stay the same
-            values = _lazy_values(_values_in(store, array), is_masked=may_have_masked_elements(array))
+            path = _values_in(self._written.get(store, store), array)
+            values = _lazy_values(path, is_masked=may_have_masked_elements(array))
             self._read_backs[store] = values if is_lazy(array) else array.copy(deep=False, data=values)
         return self._read_backs[store]
 
@@ -171,11 +203,12 @@ def check_copyable(array: Any, argument: str) -> None:
 
 
 def _copy(
-    array: Any, dtype: np.dtype, argument: str, store: str, request: Request, compute: Callable[[Any], Any]
-) -> None:
+    array: Any, dtype: np.dtype, argument: str, store: str, earlier: str, request: Request,
+    compute: Callable[[Any], Any],
+) -> str:  # fmt: skip
     """Write ``array``, whose blocks have this ``dtype``, to a temporary Zarr store, which then replaces ``store``.
 
-    If ``store`` already has the same content, it is kept: the output may exist already, and refer to that copy.
+    If the store ``earlier`` has the same content, return that one instead: a job or an output may refer to it.
     ``array`` is a Dask array, or an xarray array that wraps one.
     """
     if dtype.kind not in "biu":  # Zarr compresses the copy, but only masks and counts shrink much
@@ -186,31 +219,32 @@ def _copy(
             raise no_room_error(os.path.dirname(store), size_bytes, error) from error
     _make_private_folder(os.path.dirname(store))
     temporary = f"{store}.{secrets.token_hex(4)}"
-    if is_lazy(array):
-        lazy = array
-        name = ""
-    else:
-        lazy = array.data
-        name = VALUES
     try:
-        lazy = lazy.rechunk(lazy.chunksize)  # Zarr needs equal blocks
-        new = _create(array, dtype, argument, temporary, lazy.chunksize)
-        old = _comparable_array(store, name, new)
+        new = _create(array, dtype, argument, temporary, dask_array_in(array).chunksize)
+        old = _comparable_array(_values_in(earlier, array), new)
         encoding = input_encoding(array, dtype, argument)
         write = partial(_write_block, new=new, old=old, argument=argument, encoding=encoding)
-        # Each block is written by a task, whose result is one boolean: whether it differs from ``old``.
-        meta = np.empty((0,) * lazy.ndim, bool)
-        task_name = f"cqsa-copy-{secrets.token_hex(16)}"
-        block_differs = lazy.map_blocks(write, chunks=(1,) * lazy.ndim, meta=meta, dtype=bool, name=task_name)
-        if compute(with_kept_locks(block_differs.any())):
-            if _is_copy_of_job(store, request):
-                raise _other_values_error(argument, request.out)
-            # Raise before the old copy is lost, if an existing output may not be replaced.
-            check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
-            shutil.rmtree(store, ignore_errors=True)
-            rename_folder(temporary, store)
+        if not _any_block(array, write, compute):
+            return earlier
+        if _is_copy_of_job(store, request):
+            raise _other_values_error(argument, request.out)
+        # Raise before the old copy is lost, if an existing output may not be replaced.
+        check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
+        shutil.rmtree(store, ignore_errors=True)
+        rename_folder(temporary, store)
+        return store
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
+
+
+def _any_block(array: Any, function: Callable[..., np.ndarray], compute: Callable[[Any], Any]) -> bool:
+    """Call ``function`` in a task for each block of ``array``, and return whether it has returned True for any."""
+    lazy = dask_array_in(array)
+    lazy = lazy.rechunk(lazy.chunksize)  # Zarr needs equal blocks
+    meta = np.empty((0,) * lazy.ndim, bool)
+    task_name = f"cqsa-copy-{secrets.token_hex(16)}"
+    results = lazy.map_blocks(function, chunks=(1,) * lazy.ndim, meta=meta, dtype=bool, name=task_name)
+    return bool(compute(with_kept_locks(results.any())))
 
 
 def _make_private_folder(folder: str) -> None:
@@ -234,18 +268,17 @@ def _other_values_error(argument: str, out: str) -> StorageError:
     )  # fmt: skip
 
 
-def _comparable_array(store: str, name: str, new: Any) -> Any:
-    """Return the Zarr array ``name`` in ``store`` if it has the shape, type and attributes of ``new``, or None."""
+def _comparable_array(path: str, new: Any) -> Any:
+    """Return the Zarr array at ``path`` if it has the shape, type, dimensions and attributes of ``new``, or None."""
     import zarr
 
-    if not metadata_file(store, name):
+    if not metadata_file(path):
         return None
-    old = zarr.open_array(os.path.join(store, name), mode="r")
-    # The name of the store covers the coordinates, which the copies of earlier releases do not list. Those of 0.11 have
-    # an attribute nodata.
+    old = zarr.open_array(path, mode="r")
+    # The copies of earlier releases do not list their coordinates, and those of 0.11 have an attribute nodata.
     old_attributes, new_attributes = ({**array.attrs, "coordinates": "", "nodata": ""} for array in (old, new))
     is_alike = (old.shape, old.dtype, old_attributes) == (new.shape, new.dtype, new_attributes)
-    return old if is_alike else None
+    return old if is_alike and dimensions(old) == dimensions(new) else None
 
 
 def _create(array: Any, dtype: np.dtype, argument: str, store: str, chunks: tuple[int, ...]) -> Any:
@@ -302,14 +335,16 @@ def _write_labels(store: str, name: str, labels: np.ndarray, levels: Sequence[An
 
 
 def _write_block(
-    block: Any, *, new: Any, old: Any, argument: str, encoding: Encoding | None, block_info: Any = None
+    block: Any, *, new: Any, old: Any, argument: str, encoding: Encoding | None = None, block_info: Any = None
 ) -> np.ndarray:
-    """Write a block to the Zarr array ``new``, and return whether ``old`` has other bytes there."""
+    """Write a block to the Zarr array ``new``, if any, and return whether ``old`` has other bytes there."""
     where = tuple(slice(*ends) for ends in block_info[0]["array-location"])
     values = describe_argument(block, argument).values()  # Zarr would drop a mask
     if encoding is not None and encoding.doubts:  # the copy has no way to refuse them
         encoding.as_floats().decoded(values, argument)
-    values = values.view(np.uint16) if values.dtype == BFLOAT16 else values.astype(new.dtype, copy=False)
-    new[where] = values
+    dtype = old.dtype if new is None else new.dtype
+    values = values.view(np.uint16) if values.dtype == BFLOAT16 else values.astype(dtype, copy=False)
+    if new is not None:
+        new[where] = values
     differs = old is None or old[where].tobytes() != values.tobytes()
     return np.full((1,) * values.ndim, differs)

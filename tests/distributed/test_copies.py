@@ -3,15 +3,17 @@
 import os
 
 import dask.array as da
+import h5py
 import numpy as np
 import pytest
 import xarray as xr
 import zarr
 from support.cases.dense import assert_close
+from support.cases.edited_inputs import make_hashing_costly, unsampled_token, values
 from support.ray_stand_in import Ray
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.distributed import attend
+from cqsa_arrays.distributed import attend, copies
 
 ARRAYS = np.random.default_rng(0).standard_normal((3, 30, 4))
 X = ARRAYS[0]
@@ -102,3 +104,51 @@ def test_it_goes_on_if_the_store_has_the_same_values():
     stop(from_store())
     store[:] = X
     assert_close(on_cluster(from_store()), cqsa.attention(X, X, X))
+
+
+def named(array, name, *, labels=None):
+    lazy = da.from_array(array, (1000, 4), name=name) * 2
+    if labels is None:
+        return [lazy] * 3
+    return [xr.DataArray(lazy, {"token": labels}, ("token", "feature"))] * 3
+
+
+@pytest.mark.parametrize("labels", [None, np.arange(3000)], ids=["Dask", "xarray"])
+@pytest.mark.parametrize("name", ["x", "y"])
+def test_a_large_expression_goes_on_by_its_values_whatever_its_name(name, labels, monkeypatch):
+    make_hashing_costly(monkeypatch)
+    x = values()
+    edited = values()
+    edited[unsampled_token()] = 9
+    stop(named(x, "x", labels=labels))
+    with pytest.raises(cqsa.StorageError, match="restart=True"):
+        on_cluster(named(edited, name, labels=labels))
+    result = on_cluster(named(x, 2 * name if name == "y" else name, labels=labels))
+    np.testing.assert_allclose(result, cqsa.attention(*[2 * x] * 3), atol=1e-4)
+
+
+def test_a_full_check_refuses_the_same_values_with_other_labels():
+    with pytest.raises(KeyboardInterrupt):
+        on_cluster(named(X, "x", labels=np.arange(30)), stops=True, options=cqsa.Options(check_inputs="full"))
+    with pytest.raises(cqsa.StorageError, match="other coordinates"):
+        on_cluster(named(X, "y", labels=np.arange(30) + 1))
+
+
+def test_a_large_open_dataset_goes_on_although_dask_names_it_anew(monkeypatch):
+    make_hashing_costly(monkeypatch)
+    with h5py.File("x.h5", "w") as file:
+        file["x"] = X
+    with h5py.File("x.h5") as file:
+        stop([da.from_array(file["x"], name=False)] * 3)
+        assert_close(on_cluster([da.from_array(file["x"], name=False)] * 3), cqsa.attention(X, X, X))
+    assert len(os.listdir("out.h5.inputs")) == 1
+
+
+@pytest.mark.parametrize(("expression", "mode"), [(lambda x: x, "sampled"), (abs, "trust")])
+def test_unchanged_reads_and_trusted_expressions_are_not_compared(expression, mode, monkeypatch):
+    zarr.create_array("x.zarr", data=abs(X), chunks=(10, 4))
+    monkeypatch.setattr(copies, "_has_newer_files", lambda array, store: False)  # the times may be equal
+    stop(map(expression, from_store()))
+    monkeypatch.setattr(copies, "_write_block", None)
+    result = on_cluster(map(expression, from_store()), options=cqsa.Options(check_inputs=mode))
+    assert_close(result, cqsa.attention(*[abs(X)] * 3))

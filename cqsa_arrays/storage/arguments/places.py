@@ -135,6 +135,8 @@ def place_of_array(array: Any) -> FileRegion | None:
     if not is_zarr_array(array):
         return None
     require_zarr_3("array")
+    if type(array.store).__name__ == "ZipStore" and array.store.read_only:
+        return FileRegion(absolute_path(array.store.path), array.path)
     folder = local_folder(array.store)
     return FileRegion(str(array.store_path) if folder is None else absolute_path(os.path.join(folder, array.path)))
 

@@ -15,6 +15,7 @@ from ..libraries.backing import backing_arrays
 from ..libraries.dask_arrays import dask_array_in
 from ..libraries.host import memory_owner
 from ..libraries.sliced import NETCDF_LOCK
+from ..libraries.transposed import is_evenly_spaced
 from ..metadata.conventions import library_of
 from ..parts.sources import PartsInput
 from ..sources.source import Source
@@ -32,8 +33,7 @@ def is_read_unchanged(source: Source) -> bool:
     """Whether all elements of ``source`` come from local files, and not from memory or from a computation."""
     if isinstance(source, PartsInput) or "path" in source.identity:
         return bool(getattr(source, "is_shared", True))
-    files = set(filter(os.path.exists, files_behind(source)))
-    return bool(files) and _only_reads(getattr(source, "array", None), files)
+    return only_reads(getattr(source, "array", None), set(filter(os.path.exists, files_behind(source))))
 
 
 def flush_open_file(source: Source) -> None:
@@ -47,13 +47,16 @@ def flush_open_file(source: Source) -> None:
             array.group().sync()
 
 
-def _only_reads(array: Any, files: Container[str]) -> bool:
+def only_reads(array: Any, files: Container[str]) -> bool:
+    """Whether ``array`` has nothing but elements of these ``files``."""
+    if not files:
+        return False
     lazy = dask_array_in(array)
     if lazy is not None:
         # An array that is used twice may be cut apart and joined again, at places that no sample shows.
         is_used_twice = any(len(users) > 1 for users in getattr(lazy.dask, "dependents", {}).values())
         return not is_used_twice and all(_is_part_of_read(part, files) for part in dask_task_parts(lazy))
-    if any(np.diff(indices.ravel(), n=2).any() for indices in xarray_selected_indices(array)):
+    if not all(map(is_evenly_spaced, xarray_selected_indices(array))):
         return False  # unlike a slice, a list of indices can change between the samples
     backings = list(backing_arrays(array))
     return bool(backings) and all(_is_in(backing, files) for backing in backings)
@@ -64,7 +67,7 @@ def _is_part_of_read(part: Any, files: Container[str]) -> bool:
     if part is None or part is list or isinstance(part, (int, str, slice)):
         return True
     if hasattr(type(part), "__getitem__"):
-        return _only_reads(part, files)
+        return only_reads(part, files)
     package = str(getattr(part, "__module__", "")).partition(".")[0]
     return package in ("dask", "numpy") and getattr(part, "__name__", type(part).__name__) in _DASK_READERS
 

@@ -1,5 +1,6 @@
 """A job hashes an input in full unless it is read unchanged from files, or the user trusts it."""
 
+import shutil
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -72,6 +73,7 @@ UNCHANGED = {
     "map in xarray": lambda: xr.DataArray(np.load("x.npy", "r")),
     "map in pandas": lambda: pd.DataFrame(np.load("x.npy", "r"), copy=False),
     "Zarr": lambda: zarr.open_array("x.zarr/x"),
+    "zipped": lambda: zarr.open_array(zarr.storage.ZipStore(shutil.make_archive("x", "zip", "x.zarr")), path="x"),
     "xarray": lambda: opened(chunks=None)[3:20].T,
     "xarray with Dask": opened,
     "joined files": lambda: xr.open_mfdataset(["x.nc", "y.nc"], combine="nested", concat_dim="time").x,
