@@ -44,7 +44,8 @@ def restart(last: Setup, stop: Stop, plans: Sequence[Plan], earlier_bytes: int =
         output_bytes = stored_bytes(spec.outputs, spec.tables) + spec.table_bytes if is_beside_output else 0
         require_space(states_folder, plan, output_bytes - freed_for_states)
     drop_call(out, stop, overwrite=last.overwrite)
-    remove_leftover(out + PART_SUFFIX, of_job=True, restarts=True)  # a copy of a job has lost the link to it
+    with suppress(FileNotFoundError):  # another process was first
+        remove_leftover(out + PART_SUFFIX, of_job=True, restarts=True)  # in a copied job, it is no link
 
 
 def _freed_bytes(out: str, folder: str) -> int:

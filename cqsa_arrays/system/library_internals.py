@@ -416,7 +416,8 @@ def dask_with_kept_locks(collection: Any) -> Any:
     """
     graph = collection.__dask_graph__()
     layers = getattr(graph, "layers", {})
-    reads = {name: _dask_positional_layer(layer) for name, layer in layers.items() if _is_locked_read(layer)}
+    locked = (name for name, layer in layers.items() if _has_lock_keyword(getattr(layer, "task", None)))
+    reads = {name: _dask_positional_layer(layers[name]) for name in locked}
     for name, layer in _optimized_layers(graph).items():
         if not hasattr(layer, "_keeps_locks"):
             reads[name] = _dask_relocked_layer(layer)
@@ -424,10 +425,6 @@ def dask_with_kept_locks(collection: Any) -> Any:
         return collection
     rebuild, arguments = collection.__dask_postpersist__()
     return rebuild(type(graph)({**layers, **reads}, graph.dependencies), *arguments)
-
-
-def _is_locked_read(layer: Any) -> bool:
-    return _has_lock_keyword(getattr(layer, "task", None))
 
 
 def _has_lock_keyword(task: Any) -> bool:

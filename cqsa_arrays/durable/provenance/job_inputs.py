@@ -79,6 +79,8 @@ def modified_since(before: KnownInput, now: KnownInput) -> list[FileTime]:
     """Return the files of an input whose times are not in the record ``before``, under whatever names."""
     if before.is_read_unchanged is None:  # the job of an earlier release accepts a copy
         return modified_files(before.times or _times_in_hints(before, now), now.times)
+    if not before.is_read_unchanged:  # the job began with a trusted expression, perhaps of these very files
+        return list(now.times)
     new_times = Counter(file.mtime_ns for file in now.times) - Counter(file.mtime_ns for file in before.times)
     return [file for file in now.times if file.mtime_ns in new_times]
 

@@ -85,9 +85,10 @@ class InputWatch:
     def add_default_hashes(self, plans: Sequence[Plan], max_time_s: float | None) -> None:
         """Hash the inputs of a new job in full: files only if that is cheap beside its ``plans`` and its time limit."""
         unhashed = {name: known for name, known in self.known.items() if known.full is None}
-        names = [name for name in cheap_to_hash(unhashed, self._inputs, plans, max_time_s) if self._is_in_files(name)]
+        files = {name: known for name, known in unhashed.items() if self._is_in_files(name)}
+        names = cheap_to_hash(files, self._inputs, plans, max_time_s)
         if not self.trusts_user:
-            names += [name for name in unhashed if not self._is_in_files(name)]
+            names += [name for name in unhashed if name not in files]
         for name, hashed in self._with_full_hashes(names).items():
             self.known[name] = replace(hashed, automatic=True)
             self._expect_parts(name)
@@ -162,19 +163,20 @@ class InputWatch:
             if before.full is not None:
                 continue
             now = self.known[name]
-            needs_hash = before.is_read_unchanged is False or (before.is_read_unchanged and not now.is_read_unchanged)
-            if needs_hash and not self._is_in_files(name) and not self.trusts_user:
+            if before.is_read_unchanged is not None and not self._is_in_files(name):  # no time can vouch for it
+                if self.trusts_user:
+                    continue
                 raise _unhashed_error(name, out)
-            files = list(now.times) if needs_hash else modified_since(before, now)
+            files = modified_since(before, now)
             record = trusted_times_path(directory, name, now)
             if not files or exists_now(record):
                 continue
             if not self.trusts_user:
                 modified[name] = files
-            elif self._is_in_files(name) or not needs_hash:
-                with suppress(FileNotFoundError):  # the job has ended
-                    write_record_once(record, {})
-                    sync_directory(directory)
+                continue
+            with suppress(FileNotFoundError):  # the job has ended
+                write_record_once(record, {})
+                sync_directory(directory)
         self._refuse_modified(modified, f"since the job of {out} began")
 
     def _refuse_modified(self, modified: Mapping[str, list[FileTime]], when: str) -> None:

@@ -136,9 +136,10 @@ def _package_of(part: Any) -> str:
 
 
 def _sample(lazy: Any) -> Any:
-    """Return a Dask matrix of evenly spaced elements from the first and the last chunk along each axis."""
+    """Return a Dask matrix of evenly spaced elements from the first and the last filled chunk along each axis."""
     lazy = lazy[:, None] if lazy.ndim == 1 else lazy
-    corners = lazy.blocks[tuple(slice(None, None, max(1, count - 1)) for count in lazy.numblocks)]
+    filled = map(np.flatnonzero, lazy.chunks)  # a filter of a table leaves empty chunks
+    corners = lazy.blocks[tuple(slice(axis[0], axis[-1] + 1, max(1, axis[-1] - axis[0])) for axis in filled)]
     longest = corners.shape.index(max(corners.shape))
     step = math.ceil(corners.size / SAMPLE_ELEMENTS) | 1  # an odd step also meets every second row
     thinned = corners[(slice(None),) * longest + (slice(None, None, step),)]

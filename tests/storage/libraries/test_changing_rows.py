@@ -139,6 +139,7 @@ CHANGING = {
     "vectorized": lambda: mapped(np.vectorize(lambda number: number + next(COUNTER))),
     "no random numbers": lambda: mapped(rolled),
     "last chunk": lambda: da.concatenate([lazy()[:30], mapped(rolled)[30:]]),
+    "empty chunks at the ends": lambda: da.from_array(X, ((0, 20, 20, 0), (4,))).map_blocks(rolled, meta=X[:0]),
     "small noise": lambda: mapped(lambda block: block + 1e-3 * with_noise(block)),
     "beside large times": lambda: mapped(lambda block: np.c_[1e9 * block[:, :1], rolled(block)[:, 1:]]),
 }
