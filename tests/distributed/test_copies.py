@@ -4,6 +4,7 @@ import os
 
 import dask.array as da
 import h5py
+import ml_dtypes
 import numpy as np
 import pytest
 import xarray as xr
@@ -152,3 +153,19 @@ def test_unchanged_reads_and_trusted_expressions_are_not_compared(expression, mo
     monkeypatch.setattr(copies, "_write_block", None)
     result = on_cluster(map(expression, from_store()), options=cqsa.Options(check_inputs=mode))
     assert_close(result, cqsa.attention(*[abs(X)] * 3))
+
+
+EXPRESSIONS = {
+    "masked": lambda x: da.ma.masked_greater(x, 2),
+    "bfloat16": lambda x: x.astype(ml_dtypes.bfloat16),
+    "integers": lambda x: xr.DataArray((9 * x).astype("i2"), attrs={"_FillValue": 3}),
+    "uneven chunks": lambda x: x[np.arange(30)[::-1]].rechunk(((7, 20, 3), (4,))),
+}
+
+
+@pytest.mark.parametrize("expression", EXPRESSIONS.values(), ids=EXPRESSIONS)
+def test_an_expression_equals_its_copy(expression):
+    v = expression(da.from_array(X, (10, 4)))
+    np.save("x.npy", X)
+    stop(["x.npy", "x.npy", v])
+    np.testing.assert_allclose(on_cluster(["x.npy", "x.npy", v]), cqsa.attention(X, X, v), atol=1e-5)
