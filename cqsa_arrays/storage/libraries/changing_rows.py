@@ -32,6 +32,7 @@ from .wrappers import without_unit
 logger = logging.getLogger("cqsa_arrays")
 
 SAMPLE_ELEMENTS = 1 << 16
+_BITS_BEYOND_FLOAT32 = (1 << 29) - 1  # of the mantissa of a float64
 # Any function from elsewhere counts as the user's.
 _KNOWN_LIBRARIES = frozenset((
     "_operator", "builtins", "cqsa_arrays", "cytoolz", "dask", "distributed", "functools", "numpy", "operator",
@@ -174,6 +175,7 @@ def _rounding(values: np.ndarray, dtype: np.dtype) -> np.ndarray | float:
         return 0.0
     finite = np.ma.masked_invalid(values)
     # Cancellation, or a step in float32, costs more digits. The spread does not grow with the offset of a column.
-    share_of_spread = 1e-6 if dtype.itemsize == 8 else 1e-4
+    was_float32 = not (finite.filled(0).view(np.uint64) & _BITS_BEYOND_FLOAT32).any()
+    share_of_spread = 1e-4 if was_float32 else 1e-6
     tolerance = 16 * float(ml_dtypes.finfo(dtype).eps) * abs(finite).max() + share_of_spread * finite.ptp(axis=0)
     return np.ma.filled(tolerance, 0.0)

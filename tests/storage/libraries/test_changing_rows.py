@@ -175,6 +175,13 @@ def test_arrays_that_repeat_are_accepted(make, caplog):
     assert caplog.messages == []
 
 
+def test_float32_keeps_its_rounding_when_it_is_widened():
+    x = mapped(lambda block: block + 5e-6 * with_noise(block))
+    changing_rows.refuse_changing_rows(x.astype("f4").astype("f8"), "x")
+    with pytest.raises(cqsa.ArgumentError, match="random draws"):
+        changing_rows.refuse_changing_rows(x, "x")
+
+
 @pytest.fixture
 def samples(monkeypatch):
     """The arguments of each comparison of two computes."""
