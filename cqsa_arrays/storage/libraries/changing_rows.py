@@ -17,7 +17,12 @@ import ml_dtypes
 import numpy as np
 
 from ...system.errors import ArgumentError
-from ...system.library_internals import dask_has_unordered_shuffle, dask_has_used_generator, dask_task_parts
+from ...system.library_internals import (
+    dask_called_methods,
+    dask_has_unordered_shuffle,
+    dask_has_used_generator,
+    dask_task_parts,
+)
 from ..base.dtypes import SUPPORTED
 from ..metadata.conventions import library_of
 from .dask_arrays import computed, dask_array_in
@@ -27,6 +32,7 @@ from .wrappers import without_unit
 logger = logging.getLogger("cqsa_arrays")
 
 SAMPLE_ELEMENTS = 1 << 16
+_BITS_BEYOND_FLOAT32 = (1 << 29) - 1  # of the mantissa of a float64
 # Any function from elsewhere counts as the user's.
 _KNOWN_LIBRARIES = frozenset((
     "_operator", "builtins", "cqsa_arrays", "cytoolz", "dask", "distributed", "functools", "numpy", "operator",
@@ -97,7 +103,7 @@ def _refusal(argument: str, cause: str) -> ArgumentError:
 
 def _may_change(parts: Sequence[Any]) -> bool:
     """Whether these functions and constants of tasks hold a function of the user, a generator or pandas' sample."""
-    methods = {part.method for part in parts if library_of(part) == "dask" and hasattr(type(part), "method")}
+    methods = dask_called_methods(parts)
     if "sample" in methods or (methods and not _KNOWN_LIBRARIES.issuperset(map(library_of, parts))):
         return True  # Dask calls a method by its name, perhaps of an object of the user
     waiting = list(parts)
@@ -131,9 +137,10 @@ def _package_of(part: Any) -> str:
 
 
 def _sample(lazy: Any) -> Any:
-    """Return a Dask matrix of evenly spaced elements from the first and the last chunk along each axis."""
+    """Return a Dask matrix of evenly spaced elements from the first and the last filled chunk along each axis."""
     lazy = lazy[:, None] if lazy.ndim == 1 else lazy
-    corners = lazy.blocks[tuple(slice(None, None, max(1, count - 1)) for count in lazy.numblocks)]
+    filled = map(np.flatnonzero, lazy.chunks)  # a filter of a table leaves empty chunks
+    corners = lazy.blocks[tuple(slice(axis[0], axis[-1] + 1, max(1, axis[-1] - axis[0])) for axis in filled)]
     longest = corners.shape.index(max(corners.shape))
     step = math.ceil(corners.size / SAMPLE_ELEMENTS) | 1  # an odd step also meets every second row
     thinned = corners[(slice(None),) * longest + (slice(None, None, step),)]
@@ -168,6 +175,7 @@ def _rounding(values: np.ndarray, dtype: np.dtype) -> np.ndarray | float:
         return 0.0
     finite = np.ma.masked_invalid(values)
     # Cancellation, or a step in float32, costs more digits. The spread does not grow with the offset of a column.
-    share_of_spread = 1e-6 if dtype.itemsize == 8 else 1e-4
+    was_float32 = not (finite.filled(0).view(np.uint64) & _BITS_BEYOND_FLOAT32).any()
+    share_of_spread = 1e-4 if was_float32 else 1e-6
     tolerance = 16 * float(ml_dtypes.finfo(dtype).eps) * abs(finite).max() + share_of_spread * finite.ptp(axis=0)
     return np.ma.filled(tolerance, 0.0)

@@ -139,6 +139,7 @@ CHANGING = {
     "vectorized": lambda: mapped(np.vectorize(lambda number: number + next(COUNTER))),
     "no random numbers": lambda: mapped(rolled),
     "last chunk": lambda: da.concatenate([lazy()[:30], mapped(rolled)[30:]]),
+    "empty chunks at the ends": lambda: da.from_array(X, ((0, 20, 20, 0), (4,))).map_blocks(rolled, meta=X[:0]),
     "small noise": lambda: mapped(lambda block: block + 1e-3 * with_noise(block)),
     "beside large times": lambda: mapped(lambda block: np.c_[1e9 * block[:, :1], rolled(block)[:, 1:]]),
 }
@@ -172,6 +173,13 @@ def test_draws_that_change_are_refused_until_they_are_persisted(make):
 def test_arrays_that_repeat_are_accepted(make, caplog):
     assert_rows_are_paired(make())
     assert caplog.messages == []
+
+
+def test_float32_keeps_its_rounding_when_it_is_widened():
+    x = mapped(lambda block: block + 5e-6 * with_noise(block))
+    changing_rows.refuse_changing_rows(x.astype("f4").astype("f8"), "x")
+    with pytest.raises(cqsa.ArgumentError, match="random draws"):
+        changing_rows.refuse_changing_rows(x, "x")
 
 
 @pytest.fixture
