@@ -12,8 +12,9 @@ from ..scoring.masking.condition import Condition, GivenArray
 from .request import Request, Scoring
 
 SAMPLED_ELEMENTS = 256
-# Up to this size, q, k and v are copied: computing a row again to compare them would take longer than a small call.
-MAX_COPIED_BYTES = 64 << 10
+# Arrays up to this size get a checksum: computing rows again to compare them would take longer than a small call.
+MAX_SUMMED_BYTES = 4 << 20
+SMALL_BYTES = 32 << 10
 
 
 class Sample(NamedTuple):
@@ -29,7 +30,8 @@ class Sample(NamedTuple):
         if type(array) is not np.ndarray:
             return None
         step = array.size // SAMPLED_ELEMENTS | 1  # odd, so that it meets all columns of the usual shapes
-        return cls(array.size, array.dtype, array.flat[::step].tobytes())
+        flat = array.ravel() if array.flags.c_contiguous else array.flat  # a view is faster
+        return cls(array.size, array.dtype, flat[::step].tobytes())
 
     def contradicts(self, other: Sample | None) -> bool:
         return other is not None and (self.size, self.dtype) == (other.size, other.dtype) and self != other
@@ -41,14 +43,14 @@ class Origin(NamedTuple):
     scoring: Scoring
     arrays: dict[str, Sample | None]
     m: Sample | None
-    copies: list[bytes] | None  # see ``small_copies``
+    checksums: list[object] | None  # of q, k and v
 
 
 def statistics_of(request: Request, outputs: Mapping[str, Any]) -> BlockStatistics:
     """Return the ``outputs`` of a ``request`` that has run with a ``scoring_note``."""
     statistics = BlockStatistics(**outputs)
     assert request.scoring_note
-    origin = Origin(request.scoring_note[-1], _array_samples(request), Sample.of(statistics.m), small_copies(request))
+    origin = Origin(request.scoring_note[-1], _array_samples(request), Sample.of(statistics.m), checksums(request))
     set_origin(statistics, origin)
     return statistics
 
@@ -65,11 +67,21 @@ def other_arrays(origin: Origin, request: Request) -> list[str]:
     return [name for name, sample in origin.arrays.items() if sample is not None and sample.contradicts(samples[name])]
 
 
-def small_copies(request: Request) -> list[bytes] | None:
-    """Return the elements of q, k and v; None unless all are small NumPy arrays."""
-    arrays = [request.argument(name).given for name in "qkv"]
-    is_small = all(type(array) is np.ndarray and array.nbytes <= MAX_COPIED_BYTES for array in arrays)
-    return [array.tobytes() for array in arrays] if is_small else None
+def checksums(request: Request) -> list[object] | None:
+    """Return what changes with any element of q, k or v; None unless that is cheap."""
+    q, k, _ = arrays = [request.arguments[name].given for name in "qkv"]
+    if not all(type(array) is np.ndarray and array.nbytes <= MAX_SUMMED_BYTES for array in arrays):
+        return None
+    if k.nbytes > max(4 * SMALL_BYTES, 8 * q.nbytes):  # with few queries, the call itself does little more than read k
+        return None
+    return list(map(_checksum, arrays))
+
+
+def _checksum(array: np.ndarray) -> object:
+    if array.nbytes <= SMALL_BYTES:  # a copy is fastest
+        return array.tobytes()
+    bits = array.view(f"u{array.itemsize}")
+    return np.add.reduce(bits, None, bits.dtype), Sample.of(bits)  # the sample shows another order
 
 
 def _array_samples(request: Request) -> dict[str, Sample | None]:

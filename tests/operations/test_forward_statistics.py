@@ -158,9 +158,19 @@ def test_statistics_of_other_values_are_refused(place, changed, dtype):
         cqsa.attention_backward(*arrays, forward=forward, causal=True)
 
 
+@pytest.mark.parametrize("changed", [0, 1, 2], ids=list("qkv"))
+@pytest.mark.parametrize("small_bytes", [0, 1 << 20], ids=["sums", "copies"])
+def test_a_change_outside_the_compared_rows_runs_the_forward_pass_again(changed, small_bytes, monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.calls.statistics_origin.SMALL_BYTES", small_bytes)
+    arrays = np.random.default_rng(3).standard_normal((4, 3, N, 16))
+    forward = cqsa.statistics(*arrays[:3])
+    arrays[changed, 1, 2, 1] += 1
+    assert_gradients(cqsa.attention_backward(*arrays, forward=forward), cqsa.attention_backward(*arrays), 1e-12)
+
+
 @pytest.mark.parametrize("seed", range(24))
 def test_statistics_of_the_same_values_pass(seed, monkeypatch):
-    monkeypatch.setattr("cqsa_arrays.calls.statistics_origin.MAX_COPIED_BYTES", 0)
+    monkeypatch.setattr("cqsa_arrays.calls.statistics_origin.MAX_SUMMED_BYTES", 0)
     rng = np.random.default_rng(seed)
     q, grad = rng.standard_normal((2, 2, 3, 4, N, 8))  # two batch axes
     k, v = rng.standard_normal((2, 2, 3, 2, N, 8))

@@ -20,7 +20,7 @@ from ...calls.earlier_masks import is_other_form
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request, Scoring, unfinished_call
-from ...calls.statistics_origin import Origin, other_arrays, recorded_origin, small_copies
+from ...calls.statistics_origin import Origin, checksums, other_arrays, recorded_origin
 from ...calls.wide_output import is_float64
 from ...durable import KnownInput, describe_inputs, read_call, read_inputs, require_finished
 from ...durable.provenance.earlier_columns import broadcast_column
@@ -87,19 +87,22 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
     origin = recorded_origin(forward)
     if origin is not None:
         _refuse_other_keywords(request, origin, needed)
+    has_all_keys = origin and origin.m and origin.scoring.key_elements == needed.scoring.key_elements
     if forward.m.dtype != needed.arithmetic:
-        if origin is not None and origin.m is not None and origin.scoring.key_elements == needed.scoring.key_elements:
+        if has_all_keys:
             _warn_of_other_dtype(forward.m.dtype, needed.arithmetic)
             return request
         if is_float64(request.dtype):
             sentence = "it holds float32, which has too few digits for gradients of the dtype float64"
             remedy = 'Compute the statistics from q.astype("float64"), or leave dtype out.'
             raise ArgumentError("forward", "statistics in float32", "float64", remedy, sentence=sentence)
-    elif origin is not None and origin.m is not None and origin.scoring.key_elements == needed.scoring.key_elements:
-        is_unchanged = origin.copies is not None and origin.copies == small_copies(request)
-        if not is_unchanged:
+    elif origin and has_all_keys:
+        current = origin.checksums and checksums(request)
+        if current is None or current != origin.checksums:
             with ExitStack() as stack:
                 _refuse_other_arrays(forward, *_open_forward(request, stack))
+            if current is not None:  # they have changed in other rows, or only by rounding
+                return request
     acc = arrays["acc"]
     if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = describe_argument(acc, "acc").matched(Layout("bhnd"[-acc.ndim :]))
