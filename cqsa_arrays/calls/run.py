@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -16,8 +16,8 @@ from ..durable.records.call_record import is_unfinished
 from ..durable.status import call_status
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
-from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
-from ..engine.nan_sink import KeyCheckingSink, NanNote, NotingSink, refuse_nan_keys
+from ..engine.missing_rows import missing_queries
+from ..engine.nan_sink import NanNote, finish_arrays, watched_sink
 from ..planner import Plan
 from ..storage import ArraySink, OutputFile, Sink, check_target, dataset_in, describe_argument
 from ..storage.arguments.changes import ChangeWatch
@@ -78,13 +78,20 @@ def run_call(request: Request) -> dict[str, Any]:
     return restore_batches({name: results[name] for name in request.reduction.returns})
 
 
-def _check_plan_run(request: Request, description: CallDescription | None) -> dict[str, Any]:
-    if description is not None:
-        request = detached(request, description)
+@contextmanager
+def _checked_call(request: Request) -> Iterator[tuple[list[Pass], ExitStack]]:
+    """Yield the checked passes of a call, and the stack that closes their inputs. Plans count what a run keeps."""
     with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
         passes = check_call(request, opened)
         ending.callback(release_long_tables, passes[0])
         check_likely_mistakes(request, passes)
+        yield passes, opened
+
+
+def _check_plan_run(request: Request, description: CallDescription | None) -> dict[str, Any]:
+    if description is not None:
+        request = detached(request, description)
+    with _checked_call(request) as (passes, opened):
         protect_input_files(request, passes)
 
         targets = disk_targets(request.out)
@@ -234,11 +241,7 @@ def _with_earlier_on_gpu(request: Request, jobs: list[Job], results: dict[str, A
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
-    # A plan counts the arrays that a run keeps.
-    with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
-        passes = check_call(request, opened)
-        ending.callback(release_long_tables, passes[0])
-        check_likely_mistakes(request, passes)
+    with _checked_call(request) as (passes, opened):
         jobs = plan_passes(request, passes, opened)
         return tuple(plan_with_skipping_note(job) for job in jobs)
 
@@ -254,10 +257,7 @@ def work_on(
     """
     request = checked_request(request)
     note_image_name(request.out)
-    with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
-        passes = check_call(request, opened)
-        ending.callback(release_long_tables, passes[0])
-        check_likely_mistakes(request, passes)
+    with _checked_call(request) as (passes, opened):
         protect_input_files(request, passes)
         jobs = plan_passes(request, passes, opened)
         check_integer_vectors(request, jobs[0])
@@ -460,14 +460,7 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
     """Run the plan of ``job``, which is ready, and write its outputs to ``sink`` in the caller's order."""
     problem = job.plan.problem
     wait_for_inputs(job)
-    missing = MissingRows.of(problem, job.inputs)
-    row_sink = sink if missing is None or isinstance(sink, ArraySink) else BlankingSink(sink, missing)
-    checks_keys = problem.reduction.kind == "top_k" and not job.request.has_gpu_argument
-    if checks_keys and not isinstance(sink, ArraySink):
-        row_sink = KeyCheckingSink(row_sink, problem, job.inputs.k)
-    if note is not None:
-        row_sink = NotingSink(row_sink, note)
-    results = OutputResults.of_plan(job.plan, row_sink, accumulator)
+    results = OutputResults.of_plan(job.plan, watched_sink(sink, problem, job.inputs, note), accumulator)
     progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan
     report = None
@@ -478,10 +471,8 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
             except DeviceMemoryError as error:  # raised before anything is computed
                 plan = smaller_plan(plan, error, job.request.options, job.gpu)
     learn(plan, job.gpu, report, job.cpu_s)
-    if missing is not None and isinstance(sink, ArraySink):
-        missing.blank_arrays(sink)
-    if checks_keys and isinstance(sink, ArraySink):  # kernels may write to arrays directly
-        refuse_nan_keys(problem, job.inputs.k, sink.arrays)
+    if isinstance(sink, ArraySink):
+        finish_arrays(sink, problem, job.inputs)
     if problem.order is not None:
         problem.order.restore(sink)
     return report

@@ -27,6 +27,7 @@ from ..system.errors import (
     CqsaError,
     DeviceError,
     DeviceMemoryError,
+    ElementError,
     JobBusyError,
     JobStopped,
     KernelError,
@@ -157,6 +158,8 @@ def _print_error(arguments: argparse.Namespace, message: str) -> None:
 def _hint_after(error: Exception, arguments: argparse.Namespace) -> str:
     """Return how to continue the job after ``error``; "" if that would only repeat the error."""
     if isinstance(error, CqsaError) and (error.phrase.contains(START_OVER) or error.phrase.contains(OR_START_OVER)):
+        return ""
+    if isinstance(error, ElementError):
         return ""
     if _can_pass(error):
         return _resume_hint(arguments)

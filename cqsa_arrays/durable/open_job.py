@@ -7,10 +7,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from ..engine import OutputResults
-from ..engine.missing_rows import BlankingSink, MissingRows
-from ..engine.nan_sink import KeyCheckingSink, NotingSink
+from ..engine.nan_sink import watched_sink
 from ..planner import Plan
-from ..storage import OutputFile, RawFile, Sink
+from ..storage import OutputFile, RawFile
 from ..system.atomic_files import refresh_names
 from ..system.errors import StorageError
 from .ending import require_active
@@ -109,15 +108,9 @@ class OpenJob:
 
     def results(self, journal: Journal) -> OutputResults:
         """Return the destination of finished rows, which writes them to the output and to ``journal``."""
-        sink: Sink = self.output.through(PagedFile(self.output.file, journal))
-        if self.plan.problem.reduction.kind == "top_k":
-            sink = KeyCheckingSink(sink, self.plan.problem, self.setup.inputs.k)
-        missing = MissingRows.of(self.plan.problem, self.setup.inputs)
-        if missing is not None:
-            sink = BlankingSink(sink, missing)
-        if self.setup.note is not None:
-            sink = NotingSink(sink, self.setup.note)
-        return OutputResults.of_plan(self.plan, sink)
+        sink = self.output.through(PagedFile(self.output.file, journal))
+        watched = watched_sink(sink, self.plan.problem, self.setup.inputs, self.setup.note)
+        return OutputResults.of_plan(self.plan, watched)
 
     def committed_output(self, records: list[LaneRecord]) -> CommittedOutput:
         """Return the parts of the output that the journals of ``records`` say were committed."""

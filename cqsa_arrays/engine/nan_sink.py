@@ -12,11 +12,14 @@ from typing import Any
 import numpy as np
 
 from ..planner import Problem
+from ..planner.protocols import Scored
 from ..scoring.ranges import Range
-from ..storage import Sink, TokenSource
+from ..storage import ArraySink, Sink, TokenSource
 from ..storage.base.scanning import flat_pieces
-from ..system.errors import ArgumentError
-from ..system.gpu_scope import to_host
+from ..storage.sources.inputs import Inputs
+from ..system.errors import ElementError
+from ..system.gpu_scope import is_cupy
+from .missing_rows import BlankingSink, MissingRows
 
 
 class NanNote:
@@ -54,10 +57,10 @@ class NotingSink:
 
 def refuse_nan_keys(problem: Problem, k: TokenSource, best: Mapping[str, Any], batch: int = 0, head: int = 0) -> None:
     """Raise ArgumentError if a key with NaN ranks first in the ``best`` keys, which begin at ``batch`` and ``head``."""
-    is_nan = np.isnan(to_host(best["scores"][..., 0]))  # a query, a bias or a formula may also be the cause
+    is_nan = np.isnan(best["scores"][..., 0])  # a query, a bias or a formula may also be the cause
     if not is_nan.any():
         return
-    listed = np.column_stack([*np.nonzero(is_nan)[:2], to_host(best["indices"][..., 0])[is_nan]])
+    listed = np.column_stack([*np.nonzero(is_nan)[:2], best["indices"][..., 0][is_nan]])
     vector = np.empty((1, 1, 1, k.shape[3]))
     for entry, query_head, key in (np.unique(listed[listed[:, 2] >= 0], axis=0) + np.array([batch, head, 0])).tolist():
         key_head = query_head * k.shape[1] // problem.query_heads
@@ -65,7 +68,7 @@ def refuse_nan_keys(problem: Problem, k: TokenSource, best: Mapping[str, Any], b
         if np.isnan(vector).any():
             sentence = f"key {key} has NaN or a missing value, so it would come first for every query that sees it"
             remedy = "Remove such keys, or hide them, as with mask=~np.isnan(k).any(axis=-1). Give patches a fill."
-            raise ArgumentError("k", f"NaN in key {key}", "numbers", remedy, sentence=sentence)
+            raise ElementError("k", f"NaN in key {key}", "numbers", remedy, sentence=sentence)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,3 +87,33 @@ class KeyCheckingSink:
             best = {"scores": self._scores.pop((batch, heads, tokens)), "indices": block}
             refuse_nan_keys(self.problem, self.k, best, batch.start, heads.start)
         self.sink.write(name, batch, heads, tokens, block)
+
+
+def watched_sink(sink: Sink, problem: Problem, inputs: Inputs, note: NanNote | None) -> Sink:
+    """Return ``sink`` behind the steps that finished rows pass: the ``note``, missing rows, and the check of keys.
+
+    Kernels may write to the arrays of an ArraySink directly, so that needs ``finish_arrays`` instead.
+    """
+    if isinstance(sink, ArraySink):
+        return sink
+    if _checks_keys(problem, inputs):
+        sink = KeyCheckingSink(sink, problem, inputs.k)
+    missing = MissingRows.of(problem, inputs)
+    if missing is not None:
+        sink = BlankingSink(sink, missing)
+    return sink if note is None else NotingSink(sink, note)
+
+
+def finish_arrays(sink: ArraySink, problem: Problem, inputs: Inputs) -> None:
+    """Blank the missing rows and check the keys, after a run."""
+    missing = MissingRows.of(problem, inputs)
+    if missing is not None:
+        missing.blank_arrays(sink)
+    if _checks_keys(problem, inputs) and not is_cupy(sink.first):
+        refuse_nan_keys(problem, inputs.k, sink.arrays)
+
+
+def _checks_keys(problem: Problem, inputs: Inputs) -> bool:
+    """Inputs on a GPU are exempt: a small call would have to wait for its result."""
+    is_on_host = all(source.innermost.device_index is None for source in inputs.named.values())
+    return is_on_host and Scored.of(problem.reduction).ranks_keys

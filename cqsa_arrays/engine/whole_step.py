@@ -14,6 +14,7 @@ import numpy as np
 from ..planner import Group, Plan
 from ..planner.groups import COLUMNS, ROWS, WHOLE
 from ..planner.kernel import InputBlock, Part
+from ..planner.protocols import Scored
 from ..planner.reduction import Reduction
 from ..planner.sizes import aligned
 from ..scoring.ranges import Range
@@ -34,6 +35,7 @@ class HostStep:
         self.problem = plan.problem
         self.groups = list(plan.groups)
         self._head_repeats = {name: operand.head_repeats for name, operand in plan.problem.inputs}
+        self._ranks_keys = Scored.of(plan.problem.reduction).ranks_keys
         self.size_bytes = plan.workspace_bytes
         if not plan.no_states:  # ``finalize`` may copy the results
             self.size_bytes += plan.problem.output_bytes
@@ -64,7 +66,7 @@ class HostStep:
         for name, array in sums.items():
             if array is not outputs[name]:
                 Context().run(copy_elements, outputs[name], array)
-        if problem.reduction.kind == "top_k" and np.isnan(outputs["scores"][..., 0]).any():
+        if self._ranks_keys and np.isnan(outputs["scores"][..., 0]).any():
             refuse_nan_keys(problem, HostSource(inputs["k"], Layout("bhnd"), "k"), outputs)
 
     def _column_sums(self, outputs: Mapping[str, Any]) -> dict[str, Any]:

@@ -37,6 +37,10 @@ class Scored(Ability):
 
     # Whether a mask that hides all pairs is treated as a mistake.
     needs_pairs: ClassVar[bool] = True
+    # Whether outputs in the type of the arithmetic may stay float32 beside a large bias. Statistics may not.
+    may_round_results: ClassVar[bool] = False
+    # Whether the outputs are the "scores" and "indices" of keys, among which a key with NaN would come first.
+    ranks_keys: ClassVar[bool] = False
 
     def oriented(self, problem: Problem) -> Attention:
         """Return the attention of rows over columns. The planner divides and counts the work by its mask."""

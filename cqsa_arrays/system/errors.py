@@ -107,6 +107,10 @@ class MissingArrayError(ArgumentError, AttributeError):
     """An array that is not in an opened file."""
 
 
+class ElementError(ArgumentError):
+    """An input has an element that is refused while the call runs. Resuming its job would meet it again."""
+
+
 class BudgetError(CqsaError, MemoryError):
     """The memory budget is too small for the smallest block of work.
 

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.cli.main import main
 
 RNG = np.random.default_rng(0)
 Q = RNG.standard_normal((2, 4, 50, 3))
@@ -54,6 +55,15 @@ def test_hidden_keys_and_nan_queries_pass(route):
 )
 def test_other_ways_to_hide_the_key_pass(keywords):
     np.testing.assert_array_equal(cqsa.top_k(Q, BAD, 2, **keywords), cqsa.top_k(Q, K, 2, **keywords))
+
+
+def test_the_command_does_not_advise_to_resume(capsys):
+    np.save("q.npy", Q)
+    np.save("k.npy", BAD)
+    assert main(["top-k", "--q", "q.npy", "--k", "k.npy", "--count", "2", "-o", "out.h5"]) != 0
+    message = capsys.readouterr().err
+    assert "key 40 has NaN" in message
+    assert "resume" not in message
 
 
 def test_the_advice_works():

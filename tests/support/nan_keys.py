@@ -2,5 +2,5 @@
 
 
 def allow_nan_keys(monkeypatch):
-    for module in ("engine.nan_sink", "engine.whole_step", "calls.run"):
+    for module in ("engine.nan_sink", "engine.whole_step"):
         monkeypatch.setattr(f"cqsa_arrays.{module}.refuse_nan_keys", lambda *_: None)

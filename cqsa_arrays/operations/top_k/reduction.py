@@ -43,7 +43,7 @@ class TopK(TiledReduction):
     cuda_family = TopKVariant
     returns = "scores", "indices"
     needs_pairs = False
-    takes_patches = True
+    takes_patches = may_round_results = ranks_keys = True
     count: int
 
     def __post_init__(self) -> None:
