@@ -27,7 +27,7 @@ from ..scoring.masking.intervals import Full, Pieces
 from ..scoring.scores.score import Score
 from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
 from ..storage.sources.centred import is_wide_integer
-from ..storage.sources.converted import RepeatedHeads, as_given
+from ..storage.sources.converted import RepeatedHeads
 from ..storage.sources.device import with_usual_strides
 from ..storage.sources.inputs import PAIRS, Inputs
 from ..storage.sources.source import MemorySource
@@ -72,9 +72,19 @@ class _Input(NamedTuple):
 class _CachedCall(NamedTuple):
     call: WholeCall
     inputs: dict[InputKey, _Input]
-    # Tells whether the elements of some arrays need another plan, if the reduction has such a check.
-    needs_float64: Callable[[Mapping[str, Any]], bool] | None
     attention: Attention
+
+    def needs_other_plan(self, request: Request, arrays: Mapping[str, Any]) -> bool:
+        """Whether the elements of q and k need float64, or are integers that even float64 would round."""
+        scored = Scored.of(request.reduction)
+        has_wide_integers = request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values())
+        if type(scored).needs_float64 is Scored.needs_float64 and not has_wide_integers:
+            return False
+        points = {key.name: each.source(arrays) for key, each in self.inputs.items() if key.name in ("q", "k")}
+        score = self.attention.score
+        if has_wide_integers and has_large_integers(score, points):
+            return True
+        return scored.needs_float64(Inputs(**points), score, is_masked=request.has_mask_or_bias)
 
     def with_single_step(self, step: WholeStep, attention: Attention) -> _CachedCall | None:
         """Return the call with this one step instead of its own; None if that does not fit the host's budget."""
@@ -106,7 +116,7 @@ class _AttentionLoop:
             mask = resolve_mask(request.causal, request.mask, inputs)
         attention = Attention(mask, self.score, checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
         checked = Pass(request, inputs, inputs.q, attention, self.outputs, began=0.0, gpus=self.gpus)
-        if may_depend_on_elements(checked) or (attention.bias and has_large_bias(attention, None)):
+        if may_depend_on_elements(checked) or (attention.bias and has_large_bias(request.reduction, attention, None)):
             return None
         kernel = attention_kernel(checked)
         if kernel is None or kernel.size_bytes > self.checked.call.room_to_grow_bytes:
@@ -154,12 +164,8 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
     if cached is None:
         return None
     arrays = description.arrays
-    if cached.needs_float64 is not None and cached.needs_float64(arrays):
+    if cached.needs_other_plan(request, arrays):
         return None
-    if request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values()):
-        inputs = {key.name: described.source(arrays) for key, described in cached.inputs.items()}
-        if has_large_integers(cached.attention.score, inputs):
-            return None
     if request.scoring_note is not None:
         request.scoring_note.append(Scoring(cached.attention, "bias" in arrays, arrays["k"].size))
     in_place: dict[InputKey, Any] = {}
@@ -167,7 +173,7 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
     for key, described in cached.inputs.items():
         if key.copy_shape is not None:
             sources[key] = described.source(arrays)
-            if key.name == "bias" and has_large_bias(cached.attention, sources[key]):
+            if key.name == "bias" and has_large_bias(request.reduction, cached.attention, sources[key]):
                 return None
         elif cached.call.gpu is None:
             in_place[key] = described.layout.logical(arrays[key.name])
@@ -241,13 +247,9 @@ def remember(
     inputs = _described_inputs(sources, description.arrays)
     if inputs is None or may_depend_on_elements(first):
         return
-    needs_float64 = _float64_check(first, inputs)
-    if needs_float64 is not None and needs_float64(description.arrays):
-        return
-    is_widened = first.rows.dtype == np.float64 != as_given(first.rows).dtype
-    if is_widened and has_large_bias(first.attention, first.inputs.bias):  # the next bias may be moderate
-        return
-    cached = _CachedCall(call, inputs, needs_float64, first.attention)
+    cached = _CachedCall(call, inputs, first.attention)
+    if first.request.state.keeps_float32_results or cached.needs_other_plan(first.request, description.arrays):
+        return  # the next arrays may be moderate
     _store(description, description.step, cached, description.identified)
     if _table_bytes(first) > MAX_SHARED_TABLE_BYTES:
         _watch(description.identified)
@@ -359,20 +361,3 @@ def _described_inputs(
 
 def _view_of(array: Any) -> tuple[object, ...]:
     return address_of(array), array.shape, array.strides
-
-
-def _float64_check(first: Pass, inputs: Mapping[InputKey, _Input]) -> Callable[[Mapping[str, Any]], bool] | None:
-    """Return the reduction's check of the elements of q and k, if it has one."""
-    request = first.request
-    scored = Scored.of(request.reduction)
-    if type(scored).needs_float64 is Scored.needs_float64:
-        return None
-    q = next(described for described in inputs.values() if described.name == "q")
-    k = next(described for described in inputs.values() if described.name == "k")
-    score = first.attention.score
-    is_masked = request.has_mask_or_bias
-
-    def needs_float64(arrays: Mapping[str, Any]) -> bool:
-        return scored.needs_float64(Inputs(q=q.source(arrays), k=k.source(arrays)), score, is_masked=is_masked)
-
-    return needs_float64

@@ -15,7 +15,7 @@ from ..durable.provenance.finished import call_hash
 from ..engine import Inputs
 from ..engine.missing_rows import filled_queries
 from ..planner import Result
-from ..planner.protocols import Fusing, Reshaping, StateOutputs
+from ..planner.protocols import Fusing, Reshaping, Scored, StateOutputs
 from ..planner.reduction import Reduction
 from ..scoring.state_layout import Field
 from ..storage import (
@@ -128,7 +128,8 @@ def _fields(request: Request, inputs: Inputs, rows: TokenSource, targets: tuple[
         dtype = dtype_name(resolve_dtype(request.dtype, rows.dtype))
     reduction = request.reduction
     in_file = request.out is not None and not targets
-    of_rows = reduction.outputs(inputs, dtype, compute_dtype(rows.dtype), in_file=in_file)
+    is_rounded = request.state.keeps_float32_results and Scored.of(reduction).may_round_results
+    of_rows = reduction.outputs(inputs, dtype, "float32" if is_rounded else compute_dtype(rows.dtype), in_file=in_file)
     of_columns = Fusing.of(reduction).column_outputs(inputs, dtype)
     return _Fields(dtype, of_rows, of_columns)
 
@@ -169,22 +170,20 @@ def describe_result(checked: Pass) -> Result:
     fields = _fields(request, checked.inputs, checked.rows, targets)
     first_dtype = fields.of_rows[0].dtype
     dtype = first_dtype if first_dtype in FLOATS else fields.dtype  # the result's type is always one of floats
-    itemsize = np.dtype(dtype).itemsize
+    result = partial(
+        Result, dtype=dtype, itemsize=np.dtype(dtype).itemsize, outputs=fields.of_rows,
+        column_outputs=fields.of_columns, earlier_bytes=request.state.earlier_bytes,
+        earlier_device_bytes=request.state.earlier_device_bytes,
+    )  # fmt: skip
 
     on_disk = disk_targets(request.out)
     if on_disk or (request.out is not None and not targets):  # ``out`` is on disk, or is a path
         bytes_of_writer = partial(writer_bytes, may_miss_cells=filled_queries(checked.inputs) is not None)
-        return Result(
-            dtype=dtype,
-            itemsize=itemsize,
+        return result(
             place="file",
-            outputs=fields.of_rows,
             # Scalars, which have no axis "d", need no staging: they are written as they are computed.
             staging_bytes=max((output.staging_bytes for output in outputs if "d" in output.layout.name), default=0),
             description=_description_on_disk(checked),
-            column_outputs=fields.of_columns,
-            earlier_bytes=request.state.earlier_bytes,
-            earlier_device_bytes=request.state.earlier_device_bytes,
             writer_bytes=sum(map(bytes_of_writer, on_disk, outputs)),
         )
 
@@ -205,19 +204,8 @@ def describe_result(checked: Pass) -> Result:
         description = "the array given as out="
     else:
         description = "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
-    return Result(
-        dtype=dtype,
-        itemsize=itemsize,
-        place="array" if targets else "new array",
-        outputs=fields.of_rows,
-        staging_bytes=0,
-        description=description,
-        holds_states=holds_states,
-        on_device=on_device,
-        earlier_bytes=request.state.earlier_bytes,
-        column_outputs=fields.of_columns,
-        earlier_device_bytes=request.state.earlier_device_bytes,
-    )
+    place = "array" if targets else "new array"
+    return result(place=place, staging_bytes=0, description=description, holds_states=holds_states, on_device=on_device)
 
 
 def _description_on_disk(checked: Pass) -> str:

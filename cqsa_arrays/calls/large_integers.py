@@ -10,12 +10,11 @@ from functools import partial
 import numpy as np
 
 from ..durable.provenance.inputs import part_files
-from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource, TokenSource, unconverted
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.source import patches_in
-from ..storage.integrity.content import sample_blocks
+from ..storage.integrity.content import few_blocks
 from ..storage.sources.centred import CentredPoints, is_wide_integer
 from ..storage.sources.converted import as_given
 from ..storage.sources.inputs import Inputs
@@ -27,9 +26,8 @@ from .request import Request, unfinished_call
 MAX_EXACT_INTEGER = 2.0**53
 # Rounding to a step of at most this share of the bandwidth is accepted.
 MAX_STEP_SHARE = 1e-3
-# The sample has about this many rows of each head of an array in memory, and this many blocks of any other input.
+# The sample has about this many rows of each head of an array in memory.
 SAMPLE_ROWS = 64
-SAMPLE_BLOCKS = 8
 
 
 def points_among(inputs: Mapping[str, TokenSource]) -> dict[str, TokenSource]:
@@ -149,10 +147,4 @@ def _sampled_rows(source: TokenSource) -> np.ndarray:
         step = ceil_div(tokens, SAMPLE_ROWS) | 1  # an even one could meet only the exact ones of regular times
         return source.array[:, :, ::step].reshape(-1, dim)
     keeps_integers = is_wide_integer(source.dtype) and not source.has_fill_values
-    blocks = sample_blocks(source.shape)
-    samples = []
-    for block in blocks[:: ceil_div(len(blocks), SAMPLE_BLOCKS)]:
-        sample = np.empty((1, 1, len(block.tokens), dim), source.dtype if keeps_integers else np.float64)
-        source.read(Range(block.batch, block.batch + 1), Range(block.head, block.head + 1), block.tokens, sample)
-        samples.append(sample[0, 0])
-    return np.concatenate(samples)
+    return np.concatenate(list(few_blocks(source, source.dtype if keeps_integers else np.dtype(np.float64))))

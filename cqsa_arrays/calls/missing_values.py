@@ -210,7 +210,7 @@ def _pattern_in_values(source: TokenSource) -> GapPattern:
 
 def _nan_flags(source: TokenSource) -> Iterator[np.ndarray]:
     """Yield flags for the elements of ``source`` that are NaN, in small blocks of whole tokens."""
-    for _, block in _blocks(source):
+    for _, block in blocks_of(source):
         with np.errstate(invalid="ignore"):  # signaling NaN
             is_nan = np.isnan(block)
         yield is_nan
@@ -223,7 +223,7 @@ def missing_places(inputs: Iterable[FilledInput]) -> str:
 
 def is_finite(source: TokenSource) -> bool:
     """Whether all elements of ``source`` are finite."""
-    return all(np.isfinite(block).all() for _, block in _blocks(source))
+    return all(np.isfinite(block).all() for _, block in blocks_of(source))
 
 
 def _has_nan(results: Mapping[str, Any], inputs: Inputs, options: Options) -> bool:
@@ -308,7 +308,7 @@ def _filled_element(source: TokenSource) -> _MissingElement | None:
         source = source.original
     elif not nan_fill:
         return None
-    for tokens, block in _blocks(source):
+    for tokens, block in blocks_of(source):
         for mark, is_missing in _fills_in(block, encoding, nan_fill):
             if not is_missing.any():
                 continue
@@ -356,7 +356,7 @@ def _arrays_in(filled: FilledInput) -> Iterator[_SearchedArray]:
             earlier_keys += stored.part_tokens(part)
 
 
-def _blocks(source: TokenSource) -> Iterator[tuple[Range, np.ndarray]]:
+def blocks_of(source: TokenSource) -> Iterator[tuple[Range, np.ndarray]]:
     """Yield all elements in small blocks, each with its tokens. Those of a long key vector are its keys."""
     if has_key_pieces(source):
         source = along_keys(source)

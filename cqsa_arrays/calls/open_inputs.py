@@ -15,7 +15,7 @@ from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Reshaping, Scored
 from ..planner.reduction import Input, Reduction
 from ..scoring.attention import Attention
-from ..scoring.expressions.formula import needs_float64
+from ..scoring.expressions.formula import leaves_float32, needs_float64
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, GivenArray, grid_of
 from ..scoring.masking.intervals import Causal, Full
@@ -234,14 +234,18 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
         check_channel_labels(matched, inputs)
     attention = stored or Attention(mask, score, scores.checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
 
-    if inputs.q.dtype != np.float64 and scores.exceeds_float32(reduction, attention, inputs):
+    if inputs.q.dtype == np.float64:
+        return request, inputs, attention
+    if scores.exceeds_float32(reduction, attention, inputs):
         record = unfinished_call(request)
         if record is None or record.problem["q"][1] == "float64":
             request, wide = _in_float64(request, unpromoted, inputs)
+            request = request.with_state(keeps_float32_results=not leaves_float32(score.formula))
             bias = inputs.bias and masks.usable_pairs(as_given(inputs.bias), given["bias"], wide)
-            inputs = inputs.updated(**wide.named).updated(bias=bias)
-        elif record.package != __version__ and scores.exceeds_float32(reduction, attention, inputs, counts_mask=False):
+            return request, inputs.updated(**wide.named).updated(bias=bias), attention
+        if record.package != __version__ and scores.exceeds_float32(reduction, attention, inputs, counts_mask=False):
             raise misread_job_error(request.state.call_out or os.fspath(request.out), "its bias or tables need float64")
+    scores.watch_rounded_bias(reduction, inputs.bias)
     return request, inputs, attention
 
 

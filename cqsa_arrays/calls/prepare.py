@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 
 import numpy as np
@@ -171,21 +171,8 @@ def plan_pass(checked: Pass) -> Job:
         gpus = checked.gpus
         plan = plan_problem(checked, problem, gpus)
 
-    job = Job(
-        request=request,
-        inputs=checked.inputs,
-        rows=checked.rows,
-        attention=checked.attention,
-        outputs=checked.outputs,
-        began=checked.began,
-        gpus=gpus,
-        device=checked.device,
-        device_reason=checked.device_reason,
-        gpu_would_not_pay=checked.gpu_would_not_pay,
-        cpu_may_take_over=checked.cpu_may_take_over,
-        values=checked.values,
-        plan=plan,
-    )
+    known = {field.name: getattr(checked, field.name) for field in fields(Pass)}
+    job = replace(Job(**known, plan=plan), request=request, gpus=gpus)
     limit_caches(job)
     fit_netcdf_caches(job.inputs, plan)
     return job

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from numbers import Real
 from typing import Any
@@ -14,24 +14,24 @@ from numpy.typing import ArrayLike
 from ..engine import Inputs
 from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
-from ..scoring.expressions.formula import MAX_ENTRIES, PRODUCT, SQUARE, leaves_float32
+from ..scoring.expressions.formula import MAX_ENTRIES, PRODUCT, SQUARE, adds_large_table, leaves_float32
 from ..scoring.expressions.tracing import check_tables, trace
-from ..scoring.expressions.tree import Node, Table, nodes_of, variables_of
+from ..scoring.expressions.tree import Node, Table, nodes_of, tables_of, variables_of
 from ..scoring.masking.intervals import Full
-from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import Distance, DotProduct, Score
-from ..storage import HostSource, TokenSource, as_floats, describe_argument, is_on_gpu
-from ..storage.integrity.content import sample_blocks
-from ..storage.libraries.key_vectors import along_keys, has_key_pieces
+from ..storage import HostSource, Layout, TokenSource, as_floats, describe_argument, is_on_gpu
+from ..storage.integrity.content import few_blocks
+from ..storage.libraries.key_vectors import KeyVectors, has_key_pieces
 from ..storage.libraries.wrappers import mask_of
 from ..storage.metadata.advice import number_advice
-from ..storage.sources.converted import as_given
-from ..system.arithmetic import ceil_div
-from ..system.errors import ArgumentError
+from ..storage.sources.converted import ConvertedSource, as_given
+from ..system.caches import plan_cache
+from ..system.errors import ArgumentError, ElementError
 from ..system.units import counted
 from .advice import refuse_uncalled, score_advice
 from .arguments import compute_dtype, shown
+from .missing_values import blocks_of
 
 # Scores q.k up to this size must stay finite when they are scaled: 1024 products of 2048 and 2048.
 MODERATE_SCORE = 2.0**32
@@ -39,9 +39,10 @@ MODERATE_SCORE = 2.0**32
 MAX_FLOAT32_BANDWIDTH = 2.0**40
 # Up to this size of a bias, scores in float32 keep four decimals.
 MODERATE_BIAS = 2.0**10
-# The sample of a bias has about this many elements of an array in memory, and this many blocks of any other.
-SAMPLE_ELEMENTS = 1 << 18
-SAMPLE_BLOCKS = 8
+# Beyond this size they have lost the third.
+LARGE_BIAS = 2.0**14
+# A bias of pairs with more elements is sampled, unless it is in memory.
+SMALL_BIAS_ELEMENTS = 1 << 18
 _MAX_FLOATS = {name: float(np.finfo(name).max) for name in ("float32", "float64")}
 _DEFAULT_SCALE = "Leave it out for 1 / sqrt(head_dim)."
 
@@ -217,50 +218,93 @@ def checked_bias(bias: DistanceBias | None, heads: int) -> DistanceBias | None:
 
 
 def exceeds_float32(reduction: Reduction, attention: Attention, inputs: Inputs, *, counts_mask: bool = True) -> bool:
-    """Whether the tables of the score or the bias need float64. A log-sum-exp is as coarse as its bias anyway."""
-    if leaves_float32(attention.score.formula):
+    """Whether the tables of the score or the bias need float64."""
+    formula = attention.score.formula
+    if formula is not None and _tables_exceed_float32(formula, _needs_differences(reduction)):
         return True
-    return reduction.returns != ("lse",) and has_large_bias(attention, inputs.bias, counts_mask=counts_mask)
+    return has_large_bias(reduction, attention, inputs.bias, counts_mask=counts_mask)
 
 
-def has_large_bias(attention: Attention, array: TokenSource | None, *, counts_mask: bool = True) -> bool:
-    """Whether float32 would round away the differences of the bias by distance, or of a sample of the bias ``array``.
+@plan_cache(maxsize=4)  # the walks take a twentieth of a small call
+def _tables_exceed_float32(formula: Node, needs_differences: bool) -> bool:
+    return bool(tables_of(formula)) and (leaves_float32(formula) or (needs_differences and adds_large_table(formula)))
+
+
+def _needs_differences(reduction: Reduction) -> bool:
+    """Whether the results depend on small differences of large scores. A log-sum-exp is as coarse as these anyway."""
+    return reduction.returns != ("lse",)
+
+
+def has_large_bias(
+    reduction: Reduction, attention: Attention, array: TokenSource | None, *, counts_mask: bool = True
+) -> bool:
+    """Whether float32 would round away the differences of the bias by distance, or of the bias ``array``.
 
     If it ``counts_mask``, entries also count that have weight only where the mask hides all larger ones.
     """
-    samples = []
-    if attention.bias is not None and attention.bias.table.shape[1] > 1:  # the one entry of ALiBi is 0
-        samples.append(attention.bias.table)
-    if array is not None and not np.can_cast(as_given(array).dtype, np.float32):
-        samples.append(_sampled_rows(as_given(array)))
-    return any(_loses_digits(rows, counts_mask and type(attention.mask) is not Full) for rows in samples)
+    if not _needs_differences(reduction):
+        return False
+    is_masked = counts_mask and type(attention.mask) is not Full
+    table = None if attention.bias is None else attention.bias.table
+    if table is not None and table.shape[1] > 1 and _loses_digits(table, is_masked):  # the one entry of ALiBi is 0
+        return True
+    given = array and as_given(array)
+    if given is None or np.can_cast(given.dtype, np.float32):
+        return False
+    return any(_loses_digits(rows, is_masked) for rows in _deciding_rows(given, is_masked))
+
+
+def watch_rounded_bias(reduction: Reduction, bias: TokenSource | None) -> None:
+    """Let a ``bias`` that is rounded to float32 refuse large rows as it reads them, because a sample may miss them."""
+    if type(bias) is ConvertedSource and type(bias.original) is not HostSource and _needs_differences(reduction):
+        bias.check = _refuse_large_rows
+
+
+def _refuse_large_rows(rows: np.ndarray) -> None:
+    tops = np.fmax.reduce(rows, axis=-1)
+    large = tops[_is_low(tops) | ((tops > LARGE_BIAS) & (tops < np.inf))]
+    if large.size:
+        sentence = f"some of its rows have their largest entry near {large[0]:.3g}, where float32 loses its differences"
+        remedy = "Subtract the maximum of each row from that row, or pass q as float64."
+        raise ElementError("bias", f"a row near {large[0]:.3g}", "moderate rows", remedy, sentence=sentence)
+
+
+def _is_low(entries: np.ndarray) -> np.ndarray:
+    """Flag the entries that are far below 0, except those with which models hide keys: -1e4, -1e9 or less."""
+    return (entries < -LARGE_BIAS) & (entries > -1e9 / 2)
+
+
+def _rounds_low_entries(rows: np.ndarray) -> bool:
+    low = rows[_is_low(rows)]
+    return bool(low.size and (low != low.astype(np.float32)).any())
 
 
 def _loses_digits(rows: np.ndarray, is_masked: bool) -> bool:
-    """Whether the largest entry of a row is far from 0. Models hide keys with -1e4, -1e9 or less, which is exempt."""
-    if is_masked:
-        low = rows[(rows < -16 * MODERATE_BIAS) & (rows > -1e9 / 2)]
-        if low.size and (low != low.astype(np.float32)).any():
-            return True
-    tops = np.fmax.reduce(rows, axis=-1, keepdims=True).astype(np.float64)
-    if np.abs(tops).max() <= MODERATE_BIAS:
+    """Whether the largest entry of a row is far from 0. Rows whose keys are all hidden by a number are exempt."""
+    if is_masked and _rounds_low_entries(rows):
+        return True
+    tops = np.fmax.reduce(rows, axis=-1, keepdims=True)
+    if np.maximum.reduce(np.abs(tops), None) <= MODERATE_BIAS:
         return False
     may_be_hidden = (tops == -1e4) | (tops <= -1e9)
     if may_be_hidden.any() and (may_be_hidden & (rows < tops) & (rows / 1.5 > tops)).any():  # the keys differ after all
         return True
-    return bool(np.abs(tops[~may_be_hidden]).max(initial=0) > MODERATE_BIAS)
+    return bool((np.abs(tops[~may_be_hidden]) > MODERATE_BIAS).any())
 
 
-def _sampled_rows(bias: TokenSource) -> np.ndarray:
-    """Return some rows from all over ``bias``, or some elements of its only row."""
+def _deciding_rows(bias: TokenSource, is_masked: bool) -> Iterable[np.ndarray]:
+    """Return the rows of ``bias`` in blocks: a sample of many that are on disk, and one piece of a long row."""
     if type(bias) is HostSource:
-        query_step, key_step = (ceil_div(part.size, SAMPLE_ELEMENTS) for part in (bias.array, bias.array[:, :, 0]))
-        return bias.array[:, :, ::query_step, ::key_step]
-    source = along_keys(bias) if has_key_pieces(bias) else bias
-    blocks = sample_blocks(source.shape)
-    samples = []
-    for block in blocks[:: ceil_div(len(blocks), SAMPLE_BLOCKS)]:
-        sample = np.empty((1, 1, len(block.tokens), source.shape[3]))
-        source.read(Range(block.batch, block.batch + 1), Range(block.head, block.head + 1), block.tokens, sample)
-        samples.append(sample[..., :: ceil_div(source.shape[3] * SAMPLE_BLOCKS, SAMPLE_ELEMENTS)])
-    return np.concatenate(samples, axis=2 if source is bias else None)
+        if bias.array.size <= SMALL_BIAS_ELEMENTS:
+            return [bias.array]
+        distinct = tuple(slice(None if stride else 1) for stride in bias.array.strides)  # without broadcast copies
+        bias = HostSource(bias.array[distinct], Layout("bhnd"), "bias")
+    if has_key_pieces(bias):
+
+        def rank(piece: np.ndarray) -> tuple[bool, float]:
+            return is_masked and _rounds_low_entries(piece), np.fmax.reduce(piece)
+
+        return (max(KeyVectors(bias).pieces(*head), key=rank) for head in np.ndindex(bias.shape[:2]))
+    if type(bias) is HostSource or 1 in bias.shape[2:] or math.prod(bias.shape) <= SMALL_BIAS_ELEMENTS:
+        return (block for _, block in blocks_of(bias))
+    return few_blocks(bias, np.dtype(np.float64))

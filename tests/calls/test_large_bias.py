@@ -30,6 +30,7 @@ LARGE = {
     "relative": {"bias": cqsa.relative_bias(NOISE[:9] - 5e6)},
     "sum": {"bias": cqsa.alibi(0.5) + (NOISE - 5e6)},
     "table": {"score": lambda product, key: product + cqsa.table(NOISE - 5e6)[key]},
+    "scaled table": {"score": lambda product, key: product - cqsa.table(5e4 + NOISE)[key] / 0.5},
 }
 ORDINARY = {
     "moderate": 100 * PAIRS,
@@ -61,7 +62,7 @@ def results(arrays, **keywords):
 @pytest.mark.parametrize("name", LARGE)
 def test_each_operation_keeps_the_differences(name):
     found = results(ARRAYS, **LARGE[name])
-    assert found[0].dtype == found[-1].dtype == "float32"
+    assert found[0].dtype == found[1].dtype == found[-1].dtype == "float32"
     for result, expected in zip(found, results(ARRAYS.astype("f8"), **LARGE[name]), strict=True):
         assert_close(result, expected.astype("f8"), 1e-5)
 
@@ -88,20 +89,57 @@ def test_pieces_merge_if_only_one_needs_float64():
     assert_close(cqsa.merge(low, rest).output(), cqsa.attention(*ARRAYS[:3].astype("f8"), bias=bias))
 
 
-def test_a_float32_array_still_takes_the_log_sum_exp():
-    out = np.empty((2, N), "f4")
-    cqsa.log_sum_exp(Q, K, bias=NOISE - 5e6, out=out)
-    assert_close(out, cqsa.log_sum_exp(Q.astype("f8"), K, bias=NOISE - 5e6), 1e-6)
+@pytest.mark.parametrize("name", ["keys", "table"])
+def test_float32_arrays_still_take_the_results(name):
+    for function, counts, out in (
+        (cqsa.log_sum_exp, (), np.empty((2, N), "f4")),
+        (cqsa.column_sums, (), np.empty((2, N), "f4")),
+        (cqsa.top_k, (3,), (np.empty((2, N, 3), "f4"), np.empty((2, N, 3), "i8"))),
+    ):
+        function(Q, K, *counts, out=out, **LARGE[name])
+        np.testing.assert_allclose(out, function(Q.astype("f8"), K, *counts, **LARGE[name]), 1e-6)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_verify_tells_the_best_keys_apart_although_their_float32_scores_tie(durable):
+    np.save("x.npy", Q)
+    np.save("bias.npy", NOISE - 5e7)
+    scores, _ = cqsa.top_k("x.npy", "x.npy", 3, bias="bias.npy", out="out.h5", options=cqsa.Options(durable=durable))
+    assert scores.dtype == "float32"
+    assert cqsa.verify("out.h5").passed
+    with h5py.File("out.h5", "r+") as file:
+        file["scores"][...], file["indices"][...] = cqsa.top_k(Q, Q, 3, bias=(NOISE - 5e7).astype("f4"))
+    assert cqsa.verify("out.h5").verdict == "failed"
 
 
 @pytest.mark.parametrize("in_file", [False, True])
-def test_a_long_vector(in_file):
-    rng = np.random.default_rng(1)
-    k = rng.standard_normal((300_000, 1), "f4")
-    bias = rng.standard_normal(len(k))
-    np.save("bias.npy", bias - 5e6)
-    out = cqsa.attention(k[:2], k, k, bias="bias.npy" if in_file else bias - 5e6)
-    assert_close(out, cqsa.attention(k[:2].astype("f8"), k, k, bias=bias), 1e-5)
+def test_a_long_vector_is_examined_whole(in_file):
+    k = np.random.default_rng(1).standard_normal((300_000, 1), "f4")
+    decaying = -0.3 * np.arange(len(k))
+    few = np.zeros(len(k))
+    few[[201_001, 201_003]] = 5e6 + NOISE[:2]
+    for bias, dtype in ((decaying, "float32"), (few, "float64")):
+        np.save("bias.npy", bias)
+        statistics = cqsa.statistics(k[:2], k, k, bias="bias.npy" if in_file else bias)
+        assert statistics.m.dtype == dtype
+        assert_close(statistics.output(), cqsa.attention(k[:2].astype("f8"), k, k, bias=bias), 1e-5)
+
+
+def test_one_large_row_among_many_is_right_or_refused():
+    rng = np.random.default_rng(2)
+    x = rng.standard_normal((900, 4), "f4")
+    bias = rng.standard_normal((900, 900))
+    bias[333] -= 5e6
+    np.save("bias.npy", bias)
+    expected = cqsa.attention(x.astype("f8"), x, x, bias="bias.npy")  # as the refusal advises
+    assert_close(cqsa.attention(x, x, x, bias=bias), expected, 1e-5)
+    with pytest.raises(cqsa.ArgumentError, match=r"near -5e\+06.*pass q as float64"):
+        cqsa.attention(x, x, x, bias="bias.npy")
+    cqsa.log_sum_exp(x, x, bias="bias.npy")
+    for lowest in (-1e4, -1e9, np.finfo("f8").min, -np.inf):
+        bias[333] = lowest
+        np.save("bias.npy", bias)
+        assert np.isfinite(cqsa.attention(x, x, x, bias="bias.npy")).all()
 
 
 def test_verify_fails_the_result_of_a_rounded_bias():
@@ -123,6 +161,7 @@ def test_an_earlier_job_in_float32_starts_over_only_if_it_is_wrong(is_wrong, mon
     np.save("bias.npy", NOISE - 5e6 * (is_wrong | (KEY % 7 == 3)))
     with monkeypatch.context() as earlier:
         earlier.setattr("cqsa_arrays.calls.scores.exceeds_float32", lambda *_: False)
+        earlier.setattr("cqsa_arrays.calls.scores.watch_rounded_bias", lambda *_: None)
         stop_job("x.npy", "x.npy", "x.npy", bias="bias.npy", causal=True)
     monkeypatch.setattr("cqsa_arrays.calls.open_inputs.__version__", "a later one")
     if is_wrong:

@@ -46,11 +46,13 @@ def test_ordinary_tables_stay_in_float32():
     h = cqsa.table(LENGTHS * 1e10)
     times = cqsa.table(np.arange(80.0) * 100)
     hidden = cqsa.table(np.arange(80) % 2)
+    fading = cqsa.table(np.exp(-np.arange(80.0)))
     lowest = float(np.finfo("f4").min)
     for score in (
         epanechnikov(h, DENSITIES["cube"]),
         lambda squared_distance, key: -((squared_distance / h[key] ** 2) ** 4),
         lambda product, query, key: product * np.exp(-abs(times[query] - times[key])),
+        lambda product, query, key: product + fading[query] * fading[key],
         lambda product, key: product + lowest * hidden[key],
         lambda product, key: product + cqsa.table(np.arange(80) % 2 * -1e9)[key],
     ):

@@ -61,6 +61,7 @@ class ColumnSums(WeightedSums, Verified):
     kind = "column_sums"
     cuda_family = ColumnSumsVariant
     returns = ("sums",)
+    may_round_results = True
 
     @property
     def inputs(self) -> tuple[Input, ...]:

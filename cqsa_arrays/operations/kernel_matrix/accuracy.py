@@ -106,10 +106,10 @@ def _largest_magnitudes(v: np.ndarray) -> Any:
 def is_wide(v: np.ndarray) -> bool:
     """Whether a column of float32 spans so many orders of magnitude that its product needs float64."""
     sizes = np.abs(v.T, order="C")
-    largest = sizes.max(axis=1, initial=0)
-    is_tiny = sizes < largest[:, None] / MAX_FLOAT32_SPAN
-    if not is_tiny.any():
+    if sizes.min(initial=np.inf) >= sizes.max(initial=0) / MAX_FLOAT32_SPAN:
         return False
+    largest = np.fmax.reduce(sizes, axis=1)
+    is_tiny = sizes < largest[:, None] / MAX_FLOAT32_SPAN
     fades = ~sizes.all(axis=1) & (largest <= MAX_FADING)
     return bool((is_tiny & (sizes > 0))[~fades].any())
 

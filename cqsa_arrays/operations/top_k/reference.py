@@ -86,11 +86,12 @@ def _check_head(sample: Sample, sampled: SampledHead, rows: np.ndarray) -> _List
         sample.report_head(sampled, tile.keys[-1] / keys)
 
     # The upper bound of a listed key must reach the lower bound of every later or unlisted key. The bounds are rounded
-    # to the type of the scores, because scores may overflow in it.
+    # to the type of the arithmetic, because scores may overflow in it.
     dtype = sample.outputs["scores"].dtype
+    arithmetic = np.float64 if sample.arithmetic == "float64" else dtype
     later = np.column_stack([(scores - errors)[:, 1:], best_unlisted])
-    best_later = np.maximum.accumulate(later[:, ::-1], axis=1)[:, ::-1].astype(dtype)
-    is_right = np.isnan(scores) | ((scores + errors).astype(dtype) >= best_later)
+    best_later = np.maximum.accumulate(later[:, ::-1], axis=1)[:, ::-1].astype(arithmetic)
+    is_right = np.isnan(scores) | ((scores + errors).astype(arithmetic) >= best_later)
     is_right &= (scores == -np.inf) == (listed == -1)  # a place is empty, or has a visible key
     # The scores of a row are judged by their norm, in which a huge one hides the errors of the others.
     info = np.finfo(dtype)
@@ -98,9 +99,11 @@ def _check_head(sample: Sample, sampled: SampledHead, rows: np.ndarray) -> _List
     differences = np.abs(finite(stored - scores))
     is_hidden = norms(differences) <= norms(allowed)
     is_right &= (differences <= 2 * allowed) | ~is_hidden[:, None]
-    # The stored scores must be in order exactly, and no key may be listed twice.
-    _, in_order = best_of(stored, listed, listed.shape[1])
-    is_right &= in_order == listed
+    # The stored scores must be in order exactly, and no key may be listed twice. Equal scores are ordered by their
+    # indices, unless they were rounded from a wider arithmetic.
+    ranks = listed if dtype == arithmetic else np.where(listed < 0, -1, np.arange(listed.shape[1]))
+    _, in_order = best_of(stored, ranks, listed.shape[1])
+    is_right &= in_order == ranks
     ascending = np.sort(listed)
     has_duplicate = ((np.diff(ascending) == 0) & (ascending[:, 1:] >= 0)).any(axis=1)
     is_right[has_duplicate] = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import product
+from typing import TypeGuard
 
 import numpy as np
 
@@ -114,12 +115,10 @@ def needs_float64(node: Node | Table, lengths: Mapping[str, int]) -> bool:
     """Whether float32 would make a constant infinite or 0, or round large numbers whose last digits count."""
     match node:
         case float():
-            return bool(is_beyond_float32(node))
+            return is_beyond_float32(node)
         case Table():
-            return bool(is_beyond_float32(np.array(node.magnitudes)).any())
+            return any(map(is_beyond_float32, node.magnitudes))
         case ("subtract" | "less" | "less_equal" | "equal", a, b) if _cancels(a, b) or _cancels(b, a):
-            return True
-        case ("add" | "subtract", a, b) if _swamps(a, b) or _swamps(b, a):
             return True
         case ("floor", ("divide", dividend, _)) if _is_long_integer(dividend, lengths):
             return True
@@ -132,14 +131,33 @@ def needs_float64(node: Node | Table, lengths: Mapping[str, int]) -> bool:
 
 def leaves_float32(formula: Node | None) -> bool:
     """Whether a step of a formula with tables, such as ``h[key] ** 3``, may overflow or underflow in float32."""
-    if formula is None or not tree.tables_of(formula):
-        return False
     steps: list[float] = []
     _exponents(formula, steps)
-    return not all(-126 <= exponent < 128 for exponent in steps)
+    if max(steps, default=0) >= 128:
+        return True
+    return min(steps, default=0) < -126 and not (_is_sum(formula) and max(steps) < 24 and _only_adds_tables(formula))
 
 
-def _exponents(node: Node, steps: list[float]) -> list[float]:
+def _is_sum(node: Node | None) -> TypeGuard[tuple[str, Node, Node]]:
+    return isinstance(node, tuple) and node[0] in ("add", "subtract")
+
+
+def _only_adds_tables(formula: Node) -> bool:
+    """Whether tables are only multiplied and added, so that a product that underflows is a negligible term."""
+    harmless = "table", "add", "subtract", "negative", "multiply"
+    return all(part[0] in harmless for part in walk(formula) if isinstance(part, tuple) and tree.tables_of(part))
+
+
+def adds_large_table(formula: Node | None) -> bool:
+    """Whether a table of only large numbers is added to a term with the score of the vectors, like a large bias."""
+    for _, a, b in filter(_is_sum, walk(formula)):
+        for term, rest in ((a, b), (b, a)):
+            if _least_size(term) > _LARGE and tree.variables_of(rest) & {PRODUCT, SQUARE}:
+                return True
+    return False
+
+
+def _exponents(node: Node | None, steps: list[float]) -> list[float]:
     """Return log2 of the least and the largest magnitude other than 0, and add those of all operations to ``steps``.
 
     A variable and its multiples, such as ``squared_distance / h[key] ** 2``, have none.
@@ -169,12 +187,19 @@ def _is_long_integer(node: Node, lengths: Mapping[str, int]) -> bool:
     return integers.is_of_indices(node) and integers.magnitude(node, lengths) > 2**24
 
 
-def _swamps(a: Node, b: Node) -> bool:
-    """Whether ``a`` is a table of only large numbers, like a large bias, and ``b`` has the score of the vectors."""
-    if not (isinstance(a, tuple) and a[0] == "table" and tree.variables_of(b) & {PRODUCT, SQUARE}):
-        return False
-    least, largest = a[2].extremes
-    return bool(least > _LARGE or largest < -_LARGE)
+def _least_size(node: Node) -> float:
+    """Return the least magnitude of a multiple of a table whose entries have one sign, and else 0."""
+    match node:
+        case ("table", _, table):
+            least, largest = table.extremes
+            return float(max(least, -largest, 0))
+        case ("multiply", float() as factor, a) | ("multiply", a, float() as factor):
+            return abs(factor) * _least_size(a)
+        case ("divide", a, float() as divisor) if divisor:
+            return _least_size(a) / abs(divisor)
+        case ("negative", a):
+            return _least_size(a)
+    return 0.0
 
 
 def _cancels(a: Node, b: Node) -> bool:

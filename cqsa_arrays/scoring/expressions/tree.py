@@ -213,15 +213,14 @@ def table_from_stored(numbers: Array) -> Table:
     return Table(numbers) if numbers.dtype.kind == "f" else PackedTable(numbers)
 
 
-def is_beyond_float32(numbers: Array) -> Array:
-    """Return which numbers are finite and not 0, but outside the normal range of float32."""
-    sizes = np.abs(numbers)
-    return ((sizes > FLOAT32_HUGE) & (sizes < np.inf)) | ((sizes > 0) & (sizes < _FLOAT32_TINY))
+def is_beyond_float32(number: float) -> bool:
+    """Whether a number is finite and not 0, but outside the normal range of float32."""
+    return bool(FLOAT32_HUGE < abs(number) < math.inf or 0 < abs(number) < _FLOAT32_TINY)
 
 
-def walk(node: Node) -> Iterator[Any]:
+def walk(node: Node | None) -> Iterator[Any]:
     """Yield a tree and all its parts, from left to right."""
-    waiting = [node]
+    waiting: list[Any] = [node]
     while waiting:
         part = waiting.pop()
         yield part

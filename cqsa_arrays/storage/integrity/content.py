@@ -16,6 +16,7 @@ from hashlib import sha256
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ...system.maps import allocate
 from ..base.chunk_grid import ChunkGrid
 from ..base.layout import Layout, Shape4
@@ -26,6 +27,8 @@ from ..sources.box_source import BoxSource
 from ..sources.source import Source, TokenSource
 
 BLOCKS = 64
+# Of these, a look at the sizes of the elements takes this many.
+FEW_BLOCKS = 8
 """Number of sampled blocks."""
 
 BLOCK_TOKENS = 16
@@ -60,6 +63,15 @@ class HeadBlock:
     batch: int
     head: int
     tokens: Range
+
+
+def few_blocks(source: TokenSource, dtype: np.dtype) -> Iterator[np.ndarray]:
+    """Yield FEW_BLOCKS of the ``sample_blocks`` of ``source``, each (tokens, dim) of ``dtype``."""
+    blocks = sample_blocks(source.shape)
+    for block in blocks[:: ceil_div(len(blocks), FEW_BLOCKS)]:
+        rows = np.empty((1, 1, len(block.tokens), source.shape[3]), dtype)
+        source.read(Range(block.batch, block.batch + 1), Range(block.head, block.head + 1), block.tokens, rows)
+        yield rows[0, 0]
 
 
 @lru_cache(maxsize=16)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from typing import Any, cast
 
 import numpy as np
@@ -36,6 +36,7 @@ class ConvertedSource(WrappedSource, TokenSource):
     """
 
     original: TokenSource
+    check: Callable[[np.ndarray], None] | None = None  # it may refuse whole rows of float64 before they are rounded
 
     def __init__(self, original: TokenSource, dtype: np.dtype) -> None:
         self.original = original
@@ -86,7 +87,9 @@ class ConvertedSource(WrappedSource, TokenSource):
         for box, target in self._grid.targets(batch, heads, tokens, out):
             wide = stage[tuple(map(slice, target.shape))]
             self.original.read(*box, wide)
-            copy_elements(target, _narrow(wide, out.dtype))
+            if self.check is not None:
+                self.check(wide)
+            copy_converted(target, wide)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self.original.prefetch(batch, heads, tokens)
@@ -209,24 +212,16 @@ def decoded(source: TokenSource, encoding: Encoding | None, label: str) -> Token
 
 def copy_converted(out: np.ndarray, elements: np.ndarray) -> None:
     """Copy ``elements`` to ``out``, as a ``ConvertedSource`` of that type reads them."""
-    if np.can_cast(elements.dtype, out.dtype, "safe"):
-        copy_elements(out, elements)
-    elif out.dtype == np.bool_:
+    if out.dtype == np.bool_ != elements.dtype:
         out[...] = as_booleans(elements)
-    else:
+        return
+    try:
+        with np.errstate(over="raise"):
+            copy_elements(out, elements)
+    except FloatingPointError:  # all were copied, but some have become infinite. Clipping takes several times as long
+        largest = np.finfo(out.dtype).max
         with np.errstate(invalid="ignore"):  # signaling NaN
-            wide = elements.astype(np.float64)
-        copy_elements(out, _narrow(wide, out.dtype))
-
-
-def _narrow(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
-    """Prepare float64 values for a copy to ``dtype``: clip finite ones in place, or turn 0 and 1 into booleans."""
-    if dtype == np.bool_:
-        return as_booleans(wide)
-    largest = float(np.finfo(dtype).max)
-    if -largest <= wide.min(initial=0) and wide.max(initial=0) <= largest:  # clipping takes several times as long
-        return wide
-    return np.clip(wide, -largest, largest, out=wide, where=np.isfinite(wide))
+            np.clip(elements, -largest, largest, out=out, where=np.isfinite(elements))
 
 
 def as_booleans(wide: np.ndarray) -> np.ndarray:
