@@ -10,7 +10,6 @@ import numpy as np
 
 from ..planner import Problem
 from ..scoring.ranges import Range
-from ..storage import ArraySink, Sink
 from ..storage.grids.missing import UNPACKED_CELLS, MissingCells
 from ..storage.grids.source import PatchSource, patches_in
 from ..storage.sources.inputs import Inputs
@@ -74,20 +73,3 @@ class MissingRows:
         if self.order is None:
             return self.cells.within(rows)
         return self.cells.at(self.order[rows.slice])
-
-    def blank_arrays(self, sink: ArraySink) -> None:
-        """Overwrite the missing rows after a run. Kernels write to arrays directly, bypassing any sink."""
-        for array in sink.arrays.values():
-            self.blank(array, Range(0, self.cells.cell_count))
-
-
-@dataclass(frozen=True, slots=True)
-class BlankingSink:
-    """A Sink that overwrites the ``missing`` rows of each block, and passes it on to ``sink``."""
-
-    sink: Sink
-    missing: MissingRows
-
-    def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        self.missing.blank(block, tokens)
-        self.sink.write(name, batch, heads, tokens, block)

@@ -6,7 +6,6 @@ import math
 import threading
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -19,7 +18,7 @@ from ..storage.base.scanning import flat_pieces
 from ..storage.sources.inputs import Inputs
 from ..system.errors import ElementError
 from ..system.gpu_scope import is_cupy
-from .missing_rows import BlankingSink, MissingRows
+from .missing_rows import MissingRows, missing_queries
 
 
 class NanNote:
@@ -43,18 +42,6 @@ class NanNote:
         return is_complete and not self._has_nan
 
 
-@dataclass(frozen=True, slots=True)
-class NotingSink:
-    """A Sink that adds each block to a ``note``, and passes it on to ``sink``."""
-
-    sink: Sink
-    note: NanNote
-
-    def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        self.note.add(name, block)
-        self.sink.write(name, batch, heads, tokens, block)
-
-
 def refuse_nan_keys(problem: Problem, k: TokenSource, best: Mapping[str, Any], batch: int = 0, head: int = 0) -> None:
     """Raise ArgumentError if a key with NaN ranks first in the ``best`` keys, which begin at ``batch`` and ``head``."""
     is_nan = np.isnan(best["scores"][..., 0])  # a query, a bias or a formula may also be the cause
@@ -71,44 +58,42 @@ def refuse_nan_keys(problem: Problem, k: TokenSource, best: Mapping[str, Any], b
             raise ElementError("k", f"NaN in key {key}", "numbers", remedy, sentence=sentence)
 
 
-@dataclass(frozen=True, slots=True)
-class KeyCheckingSink:
-    """A Sink of best keys that applies ``refuse_nan_keys`` to each block, and passes it on to ``sink``."""
+class WatchedSink:
+    """A Sink that adds each block to ``note``, blanks its missing rows, checks its keys, and passes it to ``sink``."""
 
-    sink: Sink
-    problem: Problem
-    k: TokenSource
-    _scores: dict[tuple[Range, ...], np.ndarray] = field(default_factory=dict)  # until their indices follow
+    def __init__(self, sink: Sink, problem: Problem, inputs: Inputs, note: NanNote | None) -> None:
+        self._sink = sink
+        self._problem = problem
+        self._note = note
+        self._missing = MissingRows.of(problem, inputs)
+        self._keys = inputs.k if _checks_keys(problem, inputs) else None
+        self._scores: dict[tuple[Range, ...], np.ndarray] = {}  # until their indices follow
 
     def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
-        if name == "scores":
+        if self._note is not None:
+            self._note.add(name, block)
+        if self._missing is not None:
+            self._missing.blank(block, tokens)
+        if self._keys is not None and name == "scores":
             self._scores[batch, heads, tokens] = block[..., :1].copy()
-        else:
+        elif self._keys is not None:
             best = {"scores": self._scores.pop((batch, heads, tokens)), "indices": block}
-            refuse_nan_keys(self.problem, self.k, best, batch.start, heads.start)
-        self.sink.write(name, batch, heads, tokens, block)
+            refuse_nan_keys(self._problem, self._keys, best, batch.start, heads.start)
+        self._sink.write(name, batch, heads, tokens, block)
 
 
 def watched_sink(sink: Sink, problem: Problem, inputs: Inputs, note: NanNote | None) -> Sink:
-    """Return ``sink`` behind the steps that finished rows pass: the ``note``, missing rows, and the check of keys.
-
-    Kernels may write to the arrays of an ArraySink directly, so that needs ``finish_arrays`` instead.
-    """
-    if isinstance(sink, ArraySink):
-        return sink
-    if _checks_keys(problem, inputs):
-        sink = KeyCheckingSink(sink, problem, inputs.k)
-    missing = MissingRows.of(problem, inputs)
-    if missing is not None:
-        sink = BlankingSink(sink, missing)
-    return sink if note is None else NotingSink(sink, note)
+    """Return ``sink`` itself if rows need no watching. Kernels may bypass an ArraySink: see ``finish_arrays``."""
+    is_plain = note is None and missing_queries(inputs) is None and not _checks_keys(problem, inputs)
+    return sink if is_plain or isinstance(sink, ArraySink) else WatchedSink(sink, problem, inputs, note)
 
 
 def finish_arrays(sink: ArraySink, problem: Problem, inputs: Inputs) -> None:
     """Blank the missing rows and check the keys, after a run."""
     missing = MissingRows.of(problem, inputs)
     if missing is not None:
-        missing.blank_arrays(sink)
+        for array in sink.arrays.values():
+            missing.blank(array, Range(0, missing.cells.cell_count))
     if _checks_keys(problem, inputs) and not is_cupy(sink.first):
         refuse_nan_keys(problem, inputs.k, sink.arrays)
 

@@ -8,7 +8,6 @@ import os
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +16,7 @@ from ...calls.arguments import compute_dtype, shown
 from ...calls.batches import merged_batches
 from ...calls.call_cache import cached_check
 from ...calls.earlier_masks import is_other_form
+from ...calls.missing_values import blocks_of
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request, Scoring, unfinished_call
@@ -299,11 +299,4 @@ def _file_arrays(path: str, request: Request, inputs: Inputs) -> dict[str, DiskA
 
 def _has_large_numbers(lse: DiskArray) -> bool:
     with closing(lse.source()) as source:
-        batches, heads, tokens, _ = source.shape
-        blocks = product(Range(0, batches).split(1), Range(0, heads).split(8), Range(0, tokens).split(8192))
-        for batch, block_heads, block_tokens in blocks:
-            block = np.empty((len(batch), len(block_heads), len(block_tokens), 1), source.dtype)
-            source.read(batch, block_heads, block_tokens, block)
-            if (np.isfinite(block) & (np.abs(block) > MAX_LSE)).any():
-                return True
-    return False
+        return any((np.isfinite(block) & (np.abs(block) > MAX_LSE)).any() for _, block in blocks_of(source))
