@@ -204,8 +204,13 @@ def describe_result(checked: Pass) -> Result:
         description = "the array given as out="
     else:
         description = "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
-    place = "array" if targets else "new array"
-    return result(place=place, staging_bytes=0, description=description, holds_states=holds_states, on_device=on_device)
+    return result(
+        place="array" if targets else "new array",
+        staging_bytes=0,
+        description=description,
+        holds_states=holds_states,
+        on_device=on_device,
+    )
 
 
 def _description_on_disk(checked: Pass) -> str:

@@ -17,7 +17,7 @@ from ..storage import ArraySink, Sink, TokenSource
 from ..storage.base.scanning import flat_pieces
 from ..storage.sources.inputs import Inputs
 from ..system.errors import ElementError
-from ..system.gpu_scope import is_cupy
+from ..system.gpu_scope import to_host
 from .missing_rows import MissingRows, missing_queries
 
 
@@ -44,10 +44,10 @@ class NanNote:
 
 def refuse_nan_keys(problem: Problem, k: TokenSource, best: Mapping[str, Any], batch: int = 0, head: int = 0) -> None:
     """Raise ArgumentError if a key with NaN ranks first in the ``best`` keys, which begin at ``batch`` and ``head``."""
-    is_nan = np.isnan(best["scores"][..., 0])  # a query, a bias or a formula may also be the cause
+    is_nan = np.isnan(to_host(best["scores"][..., 0]))  # a query, a bias or a formula may also be the cause
     if not is_nan.any():
         return
-    listed = np.column_stack([*np.nonzero(is_nan)[:2], best["indices"][..., 0][is_nan]])
+    listed = np.column_stack([*np.nonzero(is_nan)[:2], to_host(best["indices"][..., 0])[is_nan]])
     vector = np.empty((1, 1, 1, k.shape[3]))
     for entry, query_head, key in (np.unique(listed[listed[:, 2] >= 0], axis=0) + np.array([batch, head, 0])).tolist():
         key_head = query_head * k.shape[1] // problem.query_heads
@@ -94,7 +94,7 @@ def finish_arrays(sink: ArraySink, problem: Problem, inputs: Inputs) -> None:
     if missing is not None:
         for array in sink.arrays.values():
             missing.blank(array, Range(0, missing.cells.cell_count))
-    if _checks_keys(problem, inputs) and not is_cupy(sink.first):
+    if _checks_keys(problem, inputs):
         refuse_nan_keys(problem, inputs.k, sink.arrays)
 
 

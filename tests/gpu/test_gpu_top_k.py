@@ -166,3 +166,15 @@ def test_a_key_with_nan_is_refused_unless_it_is_on_the_gpu(tmp_path):
     for out in (None, tmp_path / "out.h5", (cupy.empty((5, 1), "f4"), cupy.empty((5, 1), "i8"))):
         with pytest.raises(cqsa.ArgumentError, match="key 40 has NaN"):
             cqsa.top_k(q, k, 1, device="cuda:0", out=out)
+
+
+@pytest.mark.parametrize("on_gpu", [False, True])
+def test_a_large_bias_keeps_float32_results(on_gpu):
+    place = cupy.asarray if on_gpu else np.asarray
+    q, k = normal(5, 8, dtype="f4"), normal(70, 8, dtype="f4", seed=1)
+    bias = np.random.default_rng(0).standard_normal(70) - 5e6
+    scores, indices = top_k(place(q), place(k), 3, bias=place(bias))
+    sums = host(cqsa.column_sums(place(q), place(k), bias=place(bias), device="cuda:0"))
+    assert scores.dtype == sums.dtype == "float32"
+    assert_same((scores, indices), cqsa.top_k(q, k, 3, bias=bias, device="cpu"))
+    np.testing.assert_allclose(sums, cqsa.column_sums(q, k, bias=bias, device="cpu"), 1e-6)
