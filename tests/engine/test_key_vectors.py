@@ -151,9 +151,9 @@ def test_a_job_and_its_checks_read_only_pieces(monkeypatch, operation):
     arrays = ["in.h5:/x"] * (3 if operation == "attention" else 4)
     mask = cqsa.window(40, 0) & "in.h5:/flags"
     getattr(cqsa, operation)(*arrays, mask=mask, bias="in.h5:/weights", device="cpu", out="out.h5", options=QUIET)
-    if operation == "attention":  # once for the record of the inputs, and once for the job
-        assert keys_read["float64"] == pytest.approx(2 * LONG, rel=0.05)
-        assert keys_read["uint8"] == keys_read["float64"] + LONG  # integers are also checked beforehand
+    if operation == "attention":  # for the check of their values, for the record of the inputs, and for the job
+        assert keys_read["float64"] == pytest.approx(3 * LONG, rel=0.05)
+        assert keys_read["uint8"] == keys_read["float64"]
         last = slice(-41, None)
         exact = dense(x[-1:], x[last], x[last], flags[last] == 1, weights[last])
         np.testing.assert_allclose(cqsa.open("out.h5:/out")[-1:], exact, atol=1e-5)
