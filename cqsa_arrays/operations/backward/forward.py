@@ -8,7 +8,6 @@ import os
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,10 +16,11 @@ from ...calls.arguments import compute_dtype, shown
 from ...calls.batches import merged_batches
 from ...calls.call_cache import cached_check
 from ...calls.earlier_masks import is_other_form
+from ...calls.missing_values import blocks_of
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request, Scoring, unfinished_call
-from ...calls.statistics_origin import Origin, other_arrays, recorded_origin, small_copies
+from ...calls.statistics_origin import Origin, checksums, other_arrays, recorded_origin
 from ...calls.wide_output import is_float64
 from ...durable import KnownInput, describe_inputs, read_call, read_inputs, require_finished
 from ...durable.provenance.earlier_columns import broadcast_column
@@ -87,19 +87,22 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
     origin = recorded_origin(forward)
     if origin is not None:
         _refuse_other_keywords(request, origin, needed)
+    has_all_keys = origin and origin.m and origin.scoring.key_elements == needed.scoring.key_elements
     if forward.m.dtype != needed.arithmetic:
-        if origin is not None and origin.m is not None and origin.scoring.key_elements == needed.scoring.key_elements:
+        if has_all_keys:
             _warn_of_other_dtype(forward.m.dtype, needed.arithmetic)
             return request
         if is_float64(request.dtype):
             sentence = "it holds float32, which has too few digits for gradients of the dtype float64"
             remedy = 'Compute the statistics from q.astype("float64"), or leave dtype out.'
             raise ArgumentError("forward", "statistics in float32", "float64", remedy, sentence=sentence)
-    elif origin is not None and origin.m is not None and origin.scoring.key_elements == needed.scoring.key_elements:
-        is_unchanged = origin.copies is not None and origin.copies == small_copies(request)
-        if not is_unchanged:
+    elif origin and has_all_keys:
+        current = origin.checksums and checksums(request)
+        if current is None or current != origin.checksums:
             with ExitStack() as stack:
                 _refuse_other_arrays(forward, *_open_forward(request, stack))
+            if current is not None:  # they have changed in other rows, or only by rounding
+                return request
     acc = arrays["acc"]
     if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = describe_argument(acc, "acc").matched(Layout("bhnd"[-acc.ndim :]))
@@ -296,11 +299,4 @@ def _file_arrays(path: str, request: Request, inputs: Inputs) -> dict[str, DiskA
 
 def _has_large_numbers(lse: DiskArray) -> bool:
     with closing(lse.source()) as source:
-        batches, heads, tokens, _ = source.shape
-        blocks = product(Range(0, batches).split(1), Range(0, heads).split(8), Range(0, tokens).split(8192))
-        for batch, block_heads, block_tokens in blocks:
-            block = np.empty((len(batch), len(block_heads), len(block_tokens), 1), source.dtype)
-            source.read(batch, block_heads, block_tokens, block)
-            if (np.isfinite(block) & (np.abs(block) > MAX_LSE)).any():
-                return True
-    return False
+        return any((np.isfinite(block) & (np.abs(block) > MAX_LSE)).any() for _, block in blocks_of(source))
