@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
+from deflate import crc32
 
 from ..scoring.block_statistics import BlockStatistics, origin_of, set_origin
 from ..scoring.masking.condition import Condition, GivenArray
@@ -14,7 +15,7 @@ from .request import Request, Scoring
 SAMPLED_ELEMENTS = 256
 # Arrays up to this size get a checksum: computing rows again to compare them would take longer than a small call.
 MAX_SUMMED_BYTES = 4 << 20
-SMALL_BYTES = 32 << 10
+SMALL_KEY_BYTES = 128 << 10
 
 
 class Sample(NamedTuple):
@@ -43,7 +44,7 @@ class Origin(NamedTuple):
     scoring: Scoring
     arrays: dict[str, Sample | None]
     m: Sample | None
-    checksums: list[object] | None  # of q, k and v
+    checksums: list[int] | None  # of q, k and v
 
 
 def statistics_of(request: Request, outputs: Mapping[str, Any]) -> BlockStatistics:
@@ -67,21 +68,14 @@ def other_arrays(origin: Origin, request: Request) -> list[str]:
     return [name for name, sample in origin.arrays.items() if sample is not None and sample.contradicts(samples[name])]
 
 
-def checksums(request: Request) -> list[object] | None:
+def checksums(request: Request) -> list[int] | None:
     """Return what changes with any element of q, k or v; None unless that is cheap."""
     q, k, _ = arrays = [request.arguments[name].given for name in "qkv"]
     if not all(type(array) is np.ndarray and array.nbytes <= MAX_SUMMED_BYTES for array in arrays):
         return None
-    if k.nbytes > max(4 * SMALL_BYTES, 8 * q.nbytes):  # with few queries, the call itself does little more than read k
+    if k.nbytes > max(SMALL_KEY_BYTES, 8 * q.nbytes):  # with few queries, the call itself does little more than read k
         return None
-    return list(map(_checksum, arrays))
-
-
-def _checksum(array: np.ndarray) -> object:
-    if array.nbytes <= SMALL_BYTES:  # a copy is fastest
-        return array.tobytes()
-    bits = array.view(f"u{array.itemsize}")
-    return np.add.reduce(bits, None, bits.dtype), Sample.of(bits)  # the sample shows another order
+    return [crc32(array.ravel().view(np.uint8)) for array in arrays]
 
 
 def _array_samples(request: Request) -> dict[str, Sample | None]:

@@ -159,12 +159,10 @@ def test_statistics_of_other_values_are_refused(place, changed, dtype):
 
 
 @pytest.mark.parametrize("changed", [0, 1, 2], ids=list("qkv"))
-@pytest.mark.parametrize("small_bytes", [0, 1 << 20], ids=["sums", "copies"])
-def test_a_change_outside_the_compared_rows_runs_the_forward_pass_again(changed, small_bytes, monkeypatch):
-    monkeypatch.setattr("cqsa_arrays.calls.statistics_origin.SMALL_BYTES", small_bytes)
-    arrays = np.random.default_rng(3).standard_normal((4, 3, N, 16))
+def test_a_change_outside_the_compared_rows_runs_the_forward_pass_again(changed):
+    arrays = np.random.default_rng(3).standard_normal((4, 3, N, 256))
     forward = cqsa.statistics(*arrays[:3])
-    arrays[changed, 1, 2, 1] += 1
+    arrays[changed, 1, 2, 1:3] *= -1  # a sum of the bits would stay the same
     assert_gradients(cqsa.attention_backward(*arrays, forward=forward), cqsa.attention_backward(*arrays), 1e-12)
 
 
