@@ -18,6 +18,7 @@ from ..storage.base.scanning import flat_pieces
 from ..storage.sources.inputs import Inputs
 from ..system.errors import ElementError
 from ..system.gpu_scope import to_host
+from ..system.wording import Advice, Phrase
 from .missing_rows import MissingRows, missing_queries
 
 
@@ -54,7 +55,8 @@ def refuse_nan_keys(problem: Problem, k: TokenSource, best: Mapping[str, Any], b
         k.read(Range(entry, entry + 1), Range(key_head, key_head + 1), Range(key, key + 1), vector)
         if np.isnan(vector).any():
             sentence = f"key {key} has NaN or a missing value, so it would come first for every query that sees it"
-            remedy = "Remove such keys, or hide them, as with mask=~np.isnan(k).any(axis=-1). Give patches a fill."
+            mask = Advice("mask=~np.isnan(k).any(axis=-1)", "--mask and a flag for each key")
+            remedy = Phrase.of("Remove such keys, or hide them, as with ", mask, ". Give patches a fill.")
             raise ElementError("k", f"NaN in key {key}", "numbers", remedy, sentence=sentence)
 
 

@@ -117,6 +117,8 @@ PYTHON_ALONE = (
     "Pass cqsa.patches(array, 1), with an array or axes= that give the grid ",
     "Channels, such as the colours of an image, have no entry: name the other axes with axes=.",
     "Options(restart=True, overwrite=True)",  # map_rows has no command
+    "If it holds the bits of bfloat16, add the attribute dtype='bfloat16'. Otherwise store it as floats.",
+    "mask=~np.isnan(k).any(axis=-1)",  # one half of an Advice
 )  # fmt: skip
 COMMAND_ALONE = (
     # No function converts files.
@@ -126,6 +128,10 @@ COMMAND_ALONE = (
     "To leave them out, pass --series ",
     "Please report this with the output of cqsa doctor --check --json.",
     "Please report this with the output of cqsa doctor --check.",
+    # Each is the half of an Advice that only commands show.
+    "pass --as-matched",
+    "pass --as-matched, or use a pattern without it.",
+    "--mask and a flag for each key",
 )
 # The command does not spell warnings anew, so these give both spellings.
 FOR_BOTH = (FILL_ADVICE, CHANNELS_ADVICE, SCRATCH_ADVICE)

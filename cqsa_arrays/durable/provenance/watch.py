@@ -400,8 +400,8 @@ def _unhashed_error(name: str, out: str) -> StorageError:
 def _warn_of_slow_hash(names: Iterable[str]) -> None:
     logger.warning(
         "%s: hashing takes longer than max_time, and each run hashes the inputs that are not read unchanged from files."
-        " If you will not change them, begin the job with Options(check_inputs='trust') and continue it in the same"
-        " way; a job that has begun needs restart=True for that", ", ".join(names),
+        " If you will not change them, pass %s in each run; a job that has begun needs %s for that",
+        ", ".join(names), Choice("check_inputs", "trust", rare=True), Choice("restart", True),
     )  # fmt: skip
 
 
