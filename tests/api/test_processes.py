@@ -51,6 +51,7 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
     return [
         noted,
         errors.ArgumentError("mask", lambda row: row, "cqsa.causal(...)", "Functions are no masks."),
+        errors.ElementError("k", "NaN in key 3", "numbers", "Remove such keys."),
         errors.BudgetError("needs 5.2 GiB, budget 4.0 GiB"),
         errors.CqsaError("any"),
         errors.DeviceError("cuda:0 fails"),
