@@ -185,7 +185,7 @@ _COPY_DTYPE = inputs.dtype(
 _SERIES = option(
     OptionGroup.OWN, "--series", values.SERIES,
     'copy series N of a TIFF file, counted from 0, or stack "all" series, which must have the same shape',
-    "the first series in the named file",
+    "the only series of the named file",
 )  # fmt: skip
 _CONVERT = (
     positional(
