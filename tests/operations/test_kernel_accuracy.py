@@ -5,6 +5,7 @@ from collections import defaultdict
 import ml_dtypes
 import numpy as np
 import pytest
+from ml_dtypes import bfloat16
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.kernel_matrix import multiplier
@@ -103,3 +104,11 @@ def test_ordinary_vectors_stay_in_float32():
     x = np.linspace(0, 30, 300, dtype="f4")
     for v in (x, x * 1e30, x == 0, np.exp(-x), np.exp(-(x**2)), 0 * x):
         assert not is_wide(v.astype("f4")[:, None])
+
+
+@pytest.mark.parametrize("dtype", ["?", "i1", "u2", "f2", bfloat16])
+def test_a_vector_of_a_narrow_type_is_multiplied(dtype):
+    x = np.linspace(0, 3, 20, dtype="f4")[:, None]
+    v = (np.arange(20) % 3).astype(dtype)
+    expected = np.exp(-0.5 * (x.astype("f8") - x.T) ** 2) @ v.astype("f8")
+    np.testing.assert_allclose(cqsa.kernel_matrix(x, score=cqsa.gaussian(1)) @ v, expected, rtol=1e-5)

@@ -105,7 +105,7 @@ def _largest_magnitudes(v: np.ndarray) -> Any:
 
 def is_wide(v: np.ndarray) -> bool:
     """Whether a column of float32 spans so many orders of magnitude that its product needs float64."""
-    sizes = np.abs(v.T, order="C")
+    sizes = np.abs(v.T.astype(np.float32, copy=False), order="C")
     if sizes.min(initial=np.inf) >= sizes.max(initial=0) / MAX_FLOAT32_SPAN:
         return False
     largest = np.fmax.reduce(sizes, axis=1)
