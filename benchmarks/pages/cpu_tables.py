@@ -216,7 +216,8 @@ def operation_rows() -> Iterator[Row]:
     yield beside("layers", task, found["s"], "Dask", found["Dask s"])
 
     ours, theirs = (find("model", program=name) for name in ("cqsa_arrays", "transformers"))
-    task = f"[SmolLM2-135M](guide/layers.md#a-language-model-without-pytorch), {ours['N']} tokens, with loading, in {ours['peak MiB']} MiB"
+    model = "[SmolLM2-135M](guide/layers.md#a-language-model-without-pytorch)"
+    task = f"{model}, {ours['N']} tokens, with loading, in {ours['peak MiB']} MiB"
     yield beside("model", task, ours["s"], f"`transformers`, already loaded, in {theirs['peak MiB']} MiB", theirs["s"])
 
 

@@ -5,7 +5,6 @@ from collections import defaultdict
 import ml_dtypes
 import numpy as np
 import pytest
-from ml_dtypes import bfloat16
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.kernel_matrix import multiplier
@@ -106,7 +105,7 @@ def test_ordinary_vectors_stay_in_float32():
         assert not is_wide(v.astype("f4")[:, None])
 
 
-@pytest.mark.parametrize("dtype", ["?", "i1", "u2", "f2", bfloat16])
+@pytest.mark.parametrize("dtype", ["?", "i1", "u2", "f2", ml_dtypes.bfloat16])
 def test_a_vector_of_a_narrow_type_is_multiplied(dtype):
     x = np.linspace(0, 3, 20, dtype="f4")[:, None]
     v = (np.arange(20) % 3).astype(dtype)
