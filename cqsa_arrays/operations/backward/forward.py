@@ -100,9 +100,11 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
         current = origin.checksums and checksums(request)
         if current is None or current != origin.checksums:
             with ExitStack() as stack:
-                _refuse_other_arrays(forward, *_open_forward(request, stack))
-            if current is not None:  # they have changed in other rows, or only by rounding
-                return request
+                inputs, attention = _open_forward(request, stack)
+                if _has_shape(forward, inputs):  # otherwise the call refuses their shape
+                    _refuse_other_arrays(forward, inputs, attention)
+                    if current is not None:  # they have changed in other rows, or only by rounding
+                        return request
     acc = arrays["acc"]
     if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = describe_argument(acc, "acc").matched(Layout("bhnd"[-acc.ndim :]))
@@ -136,14 +138,18 @@ def _refuse_other_keywords(request: Request, origin: Origin, needed: _Forward) -
         raise ArgumentError("forward", f"statistics of {other}", "those of this call", remedy, sentence=sentence)
 
 
+def _has_shape(forward: BlockStatistics, inputs: Inputs) -> bool:
+    batches, heads, queries, _ = inputs.q.shape
+    return forward.m.size == batches * heads * queries and forward.acc.shape[-2:] == (queries, inputs.v.shape[3])
+
+
 @np.errstate(all="ignore")
 def _refuse_other_arrays(forward: BlockStatistics, inputs: Inputs, attention: Attention) -> None:
     """Raise ArgumentError if the last row of the first or the last head does not fit q, k and v, which are in RAM."""
     batches, heads, queries, dim = inputs.q.shape
     _, key_heads, key_count, value_dim = inputs.v.shape
     stored = [inputs[name].innermost for name in "qkv"]
-    has_shape = forward.m.size == batches * heads * queries and forward.acc.shape[-2:] == (queries, value_dim)
-    if not has_shape or not all(isinstance(source, HostSource) for source in stored):
+    if not all(isinstance(source, HostSource) for source in stored):
         return
     tolerance = TOLERANCES[max(2, min(source.dtype.itemsize for source in (inputs.q, *stored)))]
     sample = Sample(inputs, Inputs(), attention, np.arange, forward.m.dtype.name, lambda _: None)
