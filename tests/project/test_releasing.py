@@ -1,7 +1,6 @@
 """The workflow and the changelog stay in step with the scripts, the README and the metadata."""
 
 import re
-from configparser import ConfigParser
 from pathlib import Path
 
 import cqsa_arrays
@@ -13,8 +12,8 @@ def text_of(name):
     return (ROOT / name).read_text(encoding="utf-8")
 
 
-def matrix(name):
-    [values] = re.findall(rf"^ +{name}: \[(.*)\]$", text_of(".github/workflows/ci.yml"), re.MULTILINE)
+def matrix(name, workflow="ci"):
+    [values] = re.findall(rf"^ +{name}: \[(.*)\]$", text_of(f".github/workflows/{workflow}.yml"), re.MULTILINE)
     return values.replace('"', "").split(", ")
 
 
@@ -23,22 +22,23 @@ def test_the_workflow_runs_every_stage():
     assert matrix("stage") == stages.split()
 
 
-def test_the_workflow_runs_the_commands_of_the_readme_with_the_oldest_and_newest_python():
+def test_the_workflow_runs_the_commands_of_the_readme():
     commands = re.findall(r"^```sh\n(.*)\n```$", text_of("README.md"), re.MULTILINE)
     assert re.findall(r"- run: (pip .*)", text_of(".github/workflows/ci.yml")) == commands
-    versions = re.findall(r"Python :: (3\.\d+)", text_of("setup.py"))
-    assert matrix("python") == [versions[0], versions[-1]]
 
 
-def test_the_weekly_workflow_and_tox_test_the_libraries_on_the_oldest_and_newest_python():
-    weekly = dict(re.findall(r'{environment: (\w+), python: "(.*)"}', text_of(".github/workflows/weekly.yml")))
-    versions = re.findall(r"Python :: (3\.\d+)", text_of("setup.py"))
-    tox = ConfigParser(interpolation=None)
-    tox.read_string(text_of("tox.ini"))
-    assert weekly.keys() == {"newest", "lowest", "conda", "frameworks", "campaigns"}
-    for name, version in {"lowest": versions[0], "newest": versions[-1]}.items():
-        assert weekly[name] == version
-        assert tox[f"testenv:{name}"]["basepython"] == f"python{version}"
+def test_the_weekly_workflow_tests_the_libraries():
+    assert set(matrix("environment", "weekly")) == {"newest", "lowest", "conda", "frameworks", "campaigns"}
+
+
+def test_the_package_tox_and_the_workflows_name_one_python():
+    version = text_of(".python-version").strip()
+    assert re.findall(r'python_requires=">=(.*)"', text_of("setup.py")) == [version]
+    assert re.findall(r"Python :: (3\.\d+)", text_of("setup.py")) == [version]
+    assert re.findall(r"^basepython = python(.*)$", text_of("tox.ini"), re.MULTILINE) == [version]
+    for workflow in ("ci", "weekly"):
+        settings = re.findall(r"python-version.*", text_of(f".github/workflows/{workflow}.yml"))
+        assert set(settings) == {"python-version-file: .python-version"}
 
 
 def test_the_changelog_begins_with_this_version_and_dates_every_release():
