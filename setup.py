@@ -18,12 +18,12 @@ IMAGES = ["nibabel>=5.3,<6", "mrcfile>=1.5.3,<2", "tifffile>=2025.10.16", "image
 DOCS = [
     "sphinx>=8", "pydata-sphinx-theme>=0.16", "myst-parser>=4", "numpydoc>=1.8", "sphinx-gallery>=0.18",
     "sphinx-design>=0.6", "sphinx-copybutton>=0.5", "sphinxcontrib-programoutput>=0.18", "latex2mathml>=3.77",
-    "scipy>=1.16.1", "netCDF4>=1.7.3", "xarray>=2025.9", SCIKIT_IMAGE, *PLOT,
+    "scipy>=1.16.1", "netCDF4>=1.7.5", "xarray>=2025.9", SCIKIT_IMAGE, *PLOT,
 ]  # fmt: skip
 ZARR = ["zarr>=3.0.8,<4"]
 # Formats that tests read, written by the libraries to which they belong.
 FORMATS = [
-    "anndata>=0.12", "h5netcdf>=1.4", "netCDF4>=1.7.3", "safetensors>=0.5", "tables>=3.11", "tensorstore>=0.1.79",
+    "anndata>=0.12", "h5netcdf>=1.4", "netCDF4>=1.7.5", "safetensors>=0.5", "tables>=3.11", "tensorstore>=0.1.79",
     "xarray>=2025.9", *ZARR,
 ]  # fmt: skip
 DASK, RAY = ["distributed>=2026.1"], ["ray>=2.40,<3"]
