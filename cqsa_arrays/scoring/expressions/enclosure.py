@@ -69,6 +69,8 @@ def _enclose(node: Node, variables: Mapping[str, Enclosure], dtype: str, constan
             operands = [_enclose(argument, variables, dtype, constant_dtype) for argument in arguments]
             if name in _EXACT:
                 return _EXACT[name](*operands)
+            if name == "multiply" and arguments[0] == arguments[1]:  # a square is never negative
+                operands = [_absolute(operand) for operand in operands]
             bounds = rounded_outward(_ROUNDED[name](*operands), dtype)
             if name in _CORRECTLY_ROUNDED:
                 return _with_constants(bounds, name, operands, dtype, constant_dtype)
