@@ -211,9 +211,9 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     -------
     Mask
         Pass it as the ``mask`` argument of an operation. If the tokens of each segment are consecutive, the run time
-        and the amount of data read are proportional to the number of pairs within segments. Scattered ids save nothing:
-        all pairs are computed, and on a GPU each takes about twice as long as without a mask. Beside a
-        `grid_window`, the CPU takes about as long as for the window alone, whatever the ids are.
+        and the amount of data read are proportional to the number of pairs within segments. Scattered ids save nothing,
+        unless the call skips distant points: all pairs are computed, and on a GPU each takes about twice as long as
+        without a mask. Beside a `grid_window`, the CPU takes about as long as for the window alone, whatever the ids.
 
     Raises
     ------

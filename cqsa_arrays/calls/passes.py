@@ -29,6 +29,7 @@ from .out_arrays import check_arrays, disk_targets, dtype_of, given_arrays
 from .placement import Placement, device_for, may_leave_gpu, place
 from .prepare import check_pass, checked_request, plan_pass
 from .request import Job, Pass, Pending, Request, unfinished_call
+from .skipping_warning import as_one_call
 
 logger = logging.getLogger("cqsa_arrays")
 # The output file that a refusal proposes.
@@ -193,7 +194,7 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
         attempt = _plan_with_conditions(request, stack, attempt.refusal)
     if attempt.refusal is not None:
         raise _with_advice(attempt.refusal, request, passes) from None
-    return attempt.jobs
+    return as_one_call(attempt.jobs)
 
 
 def _plan_with_conditions(request: Request, stack: ExitStack, refusal: BudgetError) -> _Attempt:

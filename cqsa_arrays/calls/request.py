@@ -56,6 +56,14 @@ class Pending(HostSource):
         return int(self._staging_bytes)
 
 
+@dataclass(slots=True)
+class LongCall:
+    """The time that all passes of a call are expected to take, and whether one has warned that it cannot skip."""
+
+    expected_s: float
+    has_warned: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class CallState:
     """What the checks and plans of a call have found out, as opposed to what its caller has asked for."""
@@ -66,6 +74,7 @@ class CallState:
     keeps_float32_results: bool = False  # only a large bias has made the arithmetic float64
     computes_differences: bool = False  # windows over sorted positions stay conditions, to fit a small budget
     expected_runs: int = 1  # how often the plan will run with new values; these runs share the cost of one first pass
+    long_call: LongCall | None = None  # shared by the passes of a call that may skip
     # The bytes of the host's budget that the results of earlier passes take.
     earlier_bytes: int = 0
     # The same for the GPU's budget. It includes the results of this pass, unless it is the last.

@@ -59,6 +59,7 @@ from .request import Job, Pass, Request
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping
+from .skipping_warning import may_need_warning
 from .whole_call import plan_whole
 
 logger = logging.getLogger("cqsa_arrays")
@@ -191,7 +192,7 @@ def _try_whole(request: Request, passes: list[Pass], description: CallDescriptio
     """Run a call whose arrays are in memory and fit the budget, and cache it. Return None for any other."""
     if has_patches(passes[0].inputs):  # they are many times as large as their array, so they are made in blocks
         return None
-    if seems_to_skip(passes[0], possible_first_pass(passes[0])):
+    if may_need_warning(passes[0]) or seems_to_skip(passes[0], possible_first_pass(passes[0])):
         return None
     planned = plan_whole(passes)
     if planned is None:

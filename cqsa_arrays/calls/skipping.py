@@ -15,45 +15,37 @@ from dataclasses import replace
 from ..durable.records.folder import JobFolder
 from ..durable.records.job_record import JobRecord
 from ..durable.records.near_key_files import begins_afresh
-from ..planner import Budget, Plan
-from ..planner.groups import ROWS
-from ..planner.protocols import Compiled, Scored
-from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
-from ..skipping.decay import DistanceRounding
+from ..planner import Plan
+from ..planner.protocols import Scored
 from ..skipping.earlier_verdicts import pass_for
 from ..skipping.errors import NoRoomToSkip, NoSkipping
-from ..skipping.first_pass import FirstPass, falls_with_distance, pass_pairs, require_bounds
+from ..skipping.first_pass import FirstPass, falls_with_distance
 from ..skipping.points import PointPass
-from ..skipping.reading import Side
-from ..skipping.token_tables import TokenTables
 from ..skipping.verdict import SORTED, Verdict
-from ..skipping.visibility import Visibility
-from ..skipping.window import WindowPass
-from ..storage import TokenSource
-from ..storage.sources.inputs import PAIRS
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
 from ..system.gpu_scope import USE_THE_CPU
 from . import arguments
-from .destinations import gpu_of_results
 from .disk_space import limit_caches
+from .first_pass import first_pass_of, is_large
 from .netcdf_caches import fit_netcdf_caches
 from .origins import output_tables
 from .prepare import plan_problem, wait_for_inputs
 from .request import Job, Pass, unfinished_job
+from .skipping_warning import warn_of_most_pairs
 
 logger = logging.getLogger("cqsa_arrays")
-# Symmetric mode computes all pairs in the time that a sparse mask takes for this share of them.
-SYMMETRIC_BREAK_EVEN = 0.55
+# A call that skips may still get a warning, if it computes more than this share of its pairs.
+MOST_PAIRS = 0.5
 
 
 def possible_first_pass(checked: Pass) -> FirstPass | None:
     """Return the first pass if it may pay, by shapes and parameters alone. Most calls are ruled out at once."""
-    if not (falls_with_distance(checked.attention) and _is_large(checked)):
+    if not (falls_with_distance(checked.attention) and is_large(checked)):
         return None
     try:
-        first = _first_pass(checked)
+        first = first_pass_of(checked)
         first.check_shapes()
     except NoSkipping as reason:
         logger.debug("every pair is computed: %s", reason)
@@ -83,19 +75,20 @@ def _sampled(checked: Pass, first: FirstPass) -> FirstPass:
 
 def plan_with_skipping_note(job: Job) -> Plan:
     """Return the plan with a note of what its run may skip, or why a large job will skip nothing. Nothing is read."""
-    if not _is_large(job):
+    if not is_large(job):
         return job.plan
     try:
         first = _allowed_pass(job)
+        may_skip = first.describe()
     except NoSkipping as reason:
         return replace(job.plan, why_all_pairs=str(reason))
-    return replace(job.plan, may_skip=first.describe(), skipping_disk_bytes=_disk_bytes(job, first))
+    return replace(job.plan, may_skip=may_skip, skipping_disk_bytes=_disk_bytes(job, first))
 
 
 @contextmanager
 def skipping(job: Job) -> Iterator[Job]:
     """Yield the job without the pairs that cannot matter, if that pays. An unfinished job continues as it began."""
-    if not (falls_with_distance(job.attention) and (job.request.options.durable or _is_large(job))):
+    if not (falls_with_distance(job.attention) and (job.request.options.durable or is_large(job))):
         yield job
         return
     record = _unfinished_record(job)
@@ -104,7 +97,7 @@ def skipping(job: Job) -> Iterator[Job]:
         record = None
     decided = job
     try:
-        if record is None and _is_large(job) and not _output_exists(job):
+        if record is None and is_large(job) and not _output_exists(job):
             decided = _run_first_pass(job)
             record = _unfinished_record(job)  # another process may have begun the job meanwhile
         if record is not None and not (_agrees(decided, record) or begins_afresh(_folder(job), record)):
@@ -116,106 +109,13 @@ def skipping(job: Job) -> Iterator[Job]:
             clear_plan_caches()
 
 
-def _is_large(checked: Pass) -> bool:
-    """Whether the reduction can leave out pairs, and has enough of them for a first pass."""
-    if Scored.of(checked.request.reduction).relevance is None:
-        return False
-    shape = checked.inputs.q.shape
-    batch, heads, queries, _ = shape
-    keys = checked.inputs.k.shape[2]
-    cost_in_pairs = pass_pairs(checked.attention.score, shape, keys, _value_dim(checked), on_gpu=bool(checked.gpus))
-    return batch * heads * queries * keys * checked.request.state.expected_runs > cost_in_pairs
-
-
-def _value_dim(checked: Pass) -> int:
-    return checked.inputs.v.shape[3] if "v" in checked.inputs.named else 0
-
-
 def _allowed_pass(job: Job) -> FirstPass:
     """Return the first pass if it is allowed and may pay, by shapes and parameters. Raises NoSkipping."""
     if not job.request.options.skip:
         raise NoSkipping("skipping is turned off")
-    first = _first_pass(job)
+    first = first_pass_of(job)
     first.check_shapes()
     return first
-
-
-def _first_pass(checked: Pass) -> FirstPass:
-    """Return the first pass of a reduction that has a relevance. Raises NoSkipping if its scores have no bounds.
-
-    The relevance says which pairs matter to the results. Nothing is scanned until the caller runs the pass.
-    """
-    request = checked.request
-    reduction = request.reduction
-    attention = checked.attention
-    relevance = Scored.of(reduction).relevance
-    assert relevance is not None
-    require_bounds(attention)
-    dtype = arguments.compute_dtype(checked.inputs.q.dtype)
-    visibility = Visibility.of(attention.mask, checked.inputs, dtype)
-    tables = TokenTables.of(attention.score, DistanceRounding.of(checked.inputs.k.shape[3], dtype))
-    queries = Side(_sources_along(checked, "q"), dtype, tables=tables, axis="query")
-    keys = Side(_sources_along(checked, "k"), dtype, tables=tables, axis="key")
-    is_along_keys = {}  # for each output, whether it has a row for each key, not for each query
-    for output in checked.outputs:
-        row_input, _ = reduction.labelled_like(output.name)
-        is_along_keys[output.name] = row_input in keys.sources
-    budget = arguments.resolve_budget(request.memory, request.options, request.out, checked.gpus)
-    threads = arguments.max_threads(request.options, checked.gpu)
-    room_bytes = _spare_host_bytes(checked, budget)
-    if tables is not None:
-        room_bytes -= tables.table_bytes + tables.size_bytes
-    on_gpu = bool(checked.gpus)
-    is_top_k = relevance.bits is None
-    may_sort = not (on_gpu and is_top_k)  # it breaks ties by the caller's indices only on the CPU
-    # With a bias by distance, the keys that matter lie in a window of tokens. Otherwise they are near points in space.
-    pass_class = PointPass if attention.bias is None else WindowPass
-    return pass_class(
-        attention,
-        relevance,
-        queries,
-        keys,
-        visibility,
-        is_along_keys,
-        room_bytes,
-        threads,
-        on_gpu,
-        may_sort,
-        budget.scratch,
-        keys_are_rows=reduction.axis_of("k") == ROWS,
-        break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
-        expected_runs=request.state.expected_runs,
-    )
-
-
-def _sources_along(checked: Pass, points: str) -> dict[str, TokenSource]:
-    """Return the input ``points`` ("q" or "k"), followed by the other inputs that lie along the same axis."""
-    reduction = checked.request.reduction
-    axis = reduction.axis_of(points)
-    sources = {points: checked.inputs[points]}
-    for name, source in checked.inputs.named.items():
-        if name not in PAIRS and reduction.axis_of(name) == axis:
-            sources[name] = source
-    return sources
-
-
-def _spare_host_bytes(checked: Pass, budget: Budget) -> int:
-    """Return the host's budget, less the memory of earlier results, open inputs and new outputs."""
-    request = checked.request
-    spare_bytes = (budget.host_bytes or budget.memory_bytes) - request.state.earlier_bytes
-    spare_bytes -= sum(source.held_bytes + source.touched_bytes for source in checked.inputs.named.values())
-    if request.out is None and gpu_of_results(checked) is None:
-        spare_bytes -= sum(output.size_bytes for output in checked.outputs)
-    return spare_bytes
-
-
-def _is_symmetric(checked: Pass) -> bool:
-    """Whether one weight would serve two pairs without skipping."""
-    if checked.gpus or checked.inputs.bias is not None:
-        return False
-    if SYMMETRIC not in Compiled.of(checked.request.reduction).cpu_kernels:
-        return False
-    return q_is_k(checked.inputs) and gains_by_symmetry(checked.attention, checked.inputs.q.shape, _value_dim(checked))
 
 
 def _disk_bytes(job: Job, first: FirstPass) -> int:
@@ -253,6 +153,7 @@ def _output_exists(job: Job) -> bool:
 
 def _run_first_pass(job: Job) -> Job:
     """Return the job with a plan that skips pairs, or else with the reason why it computes every pair."""
+    verdict: Verdict | None
     try:
         first = _allowed_pass(job)
         wait_for_inputs(job)
@@ -260,26 +161,21 @@ def _run_first_pass(job: Job) -> Job:
         if job.request.options.progress:
             logger.info("reading the inputs once, to find the pairs that cannot matter")
         _reserve_space(job, first)
-        return _plan_with_verdict(job, first, first.run())
-    except NoSkipping as reason:
-        logger.debug("every pair is computed: %s", reason)
-        if isinstance(reason, NoRoomToSkip):
-            _warn_of_key_vectors(job, str(reason))
-        return _with_all_pairs(job, str(reason))
+        verdict = first.run()
+        decided = _plan_with_verdict(job, first, verdict)
+    except NoSkipping as error:
+        logger.debug("every pair is computed: %s", error)
+        reason = type(error)(str(error), error.remedy)  # without the traceback, which holds the sorted inputs
     except BudgetError as error:
         logger.info("every pair is computed, because the budget is too small to skip: %s", error)
-        no_room = "the budget is too small for a plan beside the sorted points or their mask"
-        _warn_of_key_vectors(job, no_room)
-        return _with_all_pairs(job, no_room)
-
-
-def _warn_of_key_vectors(job: Job, reason: str) -> None:
-    """Warn that a job has no room to skip, if its plan pages a mask or bias of the keys."""
-    if job.plan.problem.paged_names:
-        logger.warning(
-            "every pair is computed, which may take far longer: %s. Skipping holds a mask or bias of the keys whole,"
-            " so it needs a larger budget", reason,
-        )  # fmt: skip
+        reason = NoRoomToSkip("the budget is too small for a plan beside the sorted points or their mask")
+    else:
+        if first.live_share(verdict) > MOST_PAIRS:
+            warn_of_most_pairs(job, NoSkipping("a first pass has left most pairs"))
+        return decided
+    verdict = None
+    warn_of_most_pairs(job, reason)
+    return _with_all_pairs(job, str(reason))
 
 
 def _with_all_pairs(job: Job, reason: str) -> Job:
@@ -298,11 +194,11 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
     """Return the job with the verdict of ``record``. Failing that, return it unchanged: opening it reports why."""
     stored = record.problem.get("skipping")
     if stored is None:
-        return _with_all_pairs(job, "the job began that way") if _is_large(job) else job
+        return _with_all_pairs(job, "the job began that way") if is_large(job) else job
     if Scored.of(job.request.reduction).relevance is None:
         return job
     try:
-        first = pass_for(_first_pass(job), stored)
+        first = pass_for(first_pass_of(job), stored)
     except NoSkipping:
         return job
     if isinstance(stored, dict) and stored.get("method") == SORTED and not first.may_sort:
@@ -319,7 +215,9 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
 
 
 def _plan_with_verdict(job: Job, first: FirstPass, verdict: Verdict) -> Job:
-    return _reserve_space(with_verdict(job, verdict), first)
+    decided = _reserve_space(with_verdict(job, verdict), first)
+    logger.info("skipping leaves %.2g%% of the pairs", 100 * first.live_share(verdict))
+    return decided
 
 
 def _reserve_space(job: Job, first: FirstPass) -> Job:

@@ -33,6 +33,8 @@ LEAF_BYTES = 32
 LEAF_WEIGHT_BYTES = 32
 # The narrowest class of a node without ordinary keys.
 NO_CLASS = 255
+# The first segment of such a node. Its last one is the negative of this.
+NO_SEGMENT = 2**31 - 1
 
 
 class Level(NamedTuple):
@@ -40,16 +42,32 @@ class Level(NamedTuple):
 
     ``boxes`` (2 D, nodes) and ``counts`` describe the ordinary keys of each node. ``special`` says whether it also has
     special keys. If keys have weights, those of the ordinary keys lie from ``lightest`` to ``heaviest``. If they have
-    classes, these lie from ``narrowest`` to ``widest``.
+    classes, these lie from ``narrowest`` to ``widest``. If queries do not see the keys of their own segment, the keys'
+    segments lie from ``first_segment`` to ``last_segment``.
     """
 
     boxes: np.ndarray
     special: np.ndarray
     counts: np.ndarray
-    lightest: np.ndarray | None
-    heaviest: np.ndarray | None
-    narrowest: np.ndarray | None
-    widest: np.ndarray | None
+    lightest: np.ndarray | None = None
+    heaviest: np.ndarray | None = None
+    narrowest: np.ndarray | None = None
+    widest: np.ndarray | None = None
+    first_segment: np.ndarray | None = None
+    last_segment: np.ndarray | None = None
+
+    def lie_within(self, nodes: np.ndarray, segments: np.ndarray) -> np.ndarray:
+        """Return whether all ordinary keys of the ``nodes`` belong to their entries of ``segments``."""
+        assert self.first_segment is not None
+        assert self.last_segment is not None
+        begins_there = self.first_segment.take(nodes, mode="clip") == segments
+        return begins_there & (self.last_segment.take(nodes, mode="clip") == segments)
+
+    def lie_outside(self, nodes: np.ndarray, segments: np.ndarray) -> np.ndarray:
+        """Return whether the ``nodes`` are known to have no ordinary key of their entries of ``segments``."""
+        assert self.first_segment is not None
+        assert self.last_segment is not None
+        return (segments < self.first_segment.take(nodes)) | (segments > self.last_segment.take(nodes))
 
 
 # is_far(level, owners, nodes) tests pairs: ``owners[i]`` is the number of a box of queries, and ``nodes[i]`` a node of
@@ -72,10 +90,12 @@ class Tree:
     """A binary tree over the keys of one head. ``levels[0]`` has the leaves, and the last level has two nodes.
 
     Node i of level n holds ``cell << n`` keys, from ``i * (cell << n)`` on. A level with an odd number of nodes is
-    padded with an empty one.
+    padded with an empty one. ``segments`` has the segment of each key, if queries do not see those of their own.
     """
 
-    def __init__(self, keys: Cloud, cell: int, factors: np.ndarray, resources: Resources) -> None:
+    def __init__(
+        self, keys: Cloud, cell: int, factors: np.ndarray, resources: Resources, segments: np.ndarray | None = None
+    ) -> None:
         self.tokens = keys.tokens
         self.cell = cell
         self._dim = len(factors)
@@ -83,6 +103,7 @@ class Tree:
         self._has_weights = keys.weights is not None
         classes = keys.classes
         self._has_classes = classes is not None
+        self._has_segments = segments is not None
         leaves = self._empty_level(ceil_div(self.tokens, cell))
 
         def fill_leaves(tokens: Range) -> None:
@@ -101,6 +122,10 @@ class Tree:
                 own = classes[tokens.slice]
                 leaves.narrowest[nodes] = np.minimum.reduceat(np.where(is_ordinary, own, NO_CLASS), starts)
                 leaves.widest[nodes] = np.maximum.reduceat(np.where(is_ordinary, own, 0), starts)
+            if segments is not None and leaves.first_segment is not None and leaves.last_segment is not None:
+                own = segments[tokens.slice]
+                leaves.first_segment[nodes] = np.minimum.reduceat(np.where(is_ordinary, own, NO_SEGMENT), starts)
+                leaves.last_segment[nodes] = np.maximum.reduceat(np.where(is_ordinary, own, -NO_SEGMENT), starts)
 
         # Slices begin at multiples of ``cell``, so no two threads share a leaf.
         resources.map(fill_leaves, resources.slices(self.tokens, factors.nbytes, cell))
@@ -123,17 +148,20 @@ class Tree:
         dtype = self._factors.dtype
         boxes = allocate((2 * self._dim, nodes), dtype)
         boxes[:, -1] = np.inf  # the padding node; callers fill all others
-        level = Level(boxes, np.zeros(nodes, bool), np.zeros(nodes, np.int32), None, None, None, None)
+        level = Level(boxes, np.zeros(nodes, bool), np.zeros(nodes, np.int32))
         if self._has_weights:
             level = level._replace(lightest=np.full(nodes, np.inf, dtype), heaviest=np.full(nodes, -np.inf, dtype))
         if self._has_classes:
             level = level._replace(narrowest=np.full(nodes, NO_CLASS, np.uint8), widest=np.zeros(nodes, np.uint8))
+        if self._has_segments:
+            none = np.full(nodes, NO_SEGMENT, np.int32)
+            level = level._replace(first_segment=none, last_segment=-none)
         return level
 
     def _parents(self, below: Level) -> Level:
         nodes = len(below.special) // 2
         level = self._empty_level(nodes)
-        joins = np.minimum, np.logical_or, np.add, np.minimum, np.maximum, np.minimum, np.maximum  # for each field
+        joins = np.minimum, np.logical_or, np.add, *3 * (np.minimum, np.maximum)  # for each field
         for join, children, parents in zip(joins, below, level, strict=True):
             if children is not None and parents is not None:
                 join(children[..., ::2], children[..., 1::2], out=parents[..., :nodes])
@@ -178,21 +206,25 @@ class Tree:
             nodes = 2 * nodes + is_right
         return nodes
 
-    def best_nodes(self, points: np.ndarray, level: int, width: int, merit: Merit) -> np.ndarray:
+    def best_nodes(
+        self, points: np.ndarray, level: int, width: int, merit: Merit, segments: np.ndarray | None
+    ) -> np.ndarray:
         """Return distinct nodes (n, width) of ``level`` for the ``points`` (D, n), the best first, by a beam search.
 
         Ties of the ``merit`` go to the nearer node. The last nodes of a row may be empty, or lie beyond the end of the
-        level.
+        level. A node that lies within a point's entry of ``segments`` counts as empty.
         """
         opposite = np.concatenate([-points, points])[..., None]
         nodes = np.zeros((points.shape[1], 1), np.intp)
-        for boxes, _, counts, _, heaviest, _, widest in reversed(self.levels[level:]):
+        for tried in reversed(self.levels[level:]):
             nodes = np.hstack([2 * nodes, 2 * nodes + 1])
-            gaps = np.maximum(boxes.take(nodes, axis=1, mode="clip") + opposite, 0)
-            weights = None if heaviest is None else heaviest.take(nodes, mode="clip")
+            gaps = np.maximum(tried.boxes.take(nodes, axis=1, mode="clip") + opposite, 0)
+            weights = None if tried.heaviest is None else tried.heaviest.take(nodes, mode="clip")
             squares = _squares(gaps, self._factors[..., None])
-            is_empty = (nodes >= len(counts)) | (counts.take(nodes, mode="clip") == 0)
-            ranking = np.lexsort((squares, -merit(squares, weights, classes_at(widest, nodes)), is_empty))
+            is_empty = (nodes >= len(tried.counts)) | (tried.counts.take(nodes, mode="clip") == 0)
+            if segments is not None:
+                is_empty |= tried.lie_within(nodes, segments[:, None])
+            ranking = np.lexsort((squares, -merit(squares, weights, classes_at(tried.widest, nodes)), is_empty))
             nodes = np.take_along_axis(nodes, ranking[:, :width], axis=1)
         return nodes
 

@@ -100,5 +100,6 @@ def kinds_of(flags: np.ndarray, shown: np.ndarray) -> np.ndarray:
     kinds[~shown] = HIDDEN
     if (flags[kinds == SPECIAL] & HAS_INFINITE_VALUE).any():
         # With a negligible weight it gives infinity or NaN, depending on the running maximum.
-        raise NoSkipping("a value is infinite, so the result depends on all keys and on their order")
+        remedy = "Hide the keys with infinities in v by a mask"
+        raise NoSkipping("a value is infinite, so the result depends on all keys and on their order", remedy)
     return kinds

@@ -81,6 +81,10 @@ class Decay(ABC):
     def floor_within(self, squares: np.ndarray) -> np.ndarray:
         """Return lower bounds on the scores at these and all smaller squared distances."""
 
+    def floor_within_from(self, squares: np.ndarray) -> np.ndarray:
+        """Like ``floor_within``, but also for all ordinary keys of higher classes."""
+        return self.floor_within(squares)
+
     @abstractmethod
     def reach(self, scores: np.ndarray) -> np.ndarray:
         """Return the squared distances beyond which all scores are lower than ``scores``.

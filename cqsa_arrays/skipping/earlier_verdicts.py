@@ -26,7 +26,6 @@ from ..scoring.scores.bias import DistanceBias
 from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
-from .arrangement import sort_in_space
 from .boxes import Level, Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .first_pass import FirstPass
@@ -35,6 +34,7 @@ from .near_keys import Settings
 from .near_masks import near_mask
 from .points import PointPass
 from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
+from .spatial_order import sort_in_space
 from .verdict import WINDOW, Verdict
 from .window import WindowPass, blocks_of
 from .window_masks import UNBOUNDED
@@ -49,10 +49,13 @@ BIAS_SLACK = 2**-16
 
 def pass_for(first: FirstPass, stored: object) -> FirstPass:
     """Return the pass that can repeat a job's ``stored`` verdict. A record of version 1 has no entry "version"."""
-    if not isinstance(stored, dict) or "version" in stored:
+    if not isinstance(stored, dict):
         return first
+    if "version" in stored:
+        return replace(first, repeated_version=stored["version"]) if type(stored["version"]) is int else first
     if isinstance(first.attention.mask, Condition) or first.visibility.has_weights or first.attention.score.formula:
         return first  # version 1 could not skip here, so the job belongs to another call
+    first = replace(first, repeated_version=1)
     pass_class = _FirstPoints if isinstance(first, PointPass) else _FirstWindows
     return pass_class(**{field.name: getattr(first, field.name) for field in fields(first)})
 

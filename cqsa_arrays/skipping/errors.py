@@ -4,7 +4,14 @@ from __future__ import annotations
 
 
 class NoSkipping(Exception):
-    """Nothing can be skipped, or it would not pay. The message is the reason, which plans and summaries show."""
+    """Nothing can be skipped, or it would not pay. The message is the reason, which plans and summaries show.
+
+    If the user can change that, the ``remedy`` says how, as a sentence without its full stop.
+    """
+
+    def __init__(self, reason: str, remedy: str = "") -> None:
+        super().__init__(reason)
+        self.remedy = remedy
 
 
 class NoRoomToSkip(NoSkipping):

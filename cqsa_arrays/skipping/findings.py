@@ -47,14 +47,14 @@ class Findings(NamedTuple):
             file.write(array.data)
 
     @classmethod
-    def read(cls, path: str, checksum: int, sides: Sequence[Side], heads: int) -> Findings | None:
+    def read(cls, path: str, checksum: int, sides: Sequence[Side], slots: int, heads: int) -> Findings | None:
         """Read the arrangements of ``sides`` and the runs of all query ``heads``; None if the file is not intact."""
         try:
             with open(path, "rb") as file:
                 if file_checksum(file) != checksum:
                     return None
                 file.seek(0)
-                arrangements = tuple(map(Arrangement.empty, sides))
+                arrangements = tuple(Arrangement.empty(side, slots) for side in sides)
                 for arrangement in arrangements:
                     for array in arrangement:
                         file.readinto(array.data)

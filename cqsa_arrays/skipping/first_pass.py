@@ -19,15 +19,18 @@ from ..system.units import format_bytes
 from .boxes import MAX_NODES
 from .errors import NoRoomToSkip, NoSkipping
 from .reading import Head, Resources, Side
-from .token_tables import token_tables_of
+from .segment_finder import SegmentFinder
 from .values import Values
 from .verdict import FIRST_STORED_VERSION, VERSION, Relevance, Verdict
-from .visibility import Visibility
+from .visibility import Visibility, single_pairs
 
-# The first pass must save this many pairs for each token that it reads, by the type of the score.
+# A first pass is sure to take less time than this many pairs for each token that it reads, by the type of the score.
 MIN_TOKEN_PAIRS: Mapping[type[Score], int] = {Distance: 6000, DotProduct: 250}
 # How many times as fast a GPU computes pairs as the host, which makes the pass.
 GPU_SPEEDS: Mapping[type[Score], int] = {Distance: 128, DotProduct: 512}
+# On the CPU, a search for points that succeeds takes only this share of that time. With few keys and many queries, it
+# was measured at 1,300 pairs for each token in float32 and 2 or 3 dimensions, 2,200 in 8, and half as many in float64.
+SEARCH_SHARES = {"float32": 1 / 3, "float64": 1 / 6}
 # The pass must also save the time of planning twice, which equals this many operations of the CPU.
 MIN_SAVED_FLOPS = 4e9
 # The cost of an exponential, in operations.
@@ -49,17 +52,20 @@ def pair_flops(score: Score, dim: int, value_dim: int) -> int:
 
 
 def pass_pairs(
-    score: Score, shape: tuple[int, ...], keys: int, value_dim: int, *, on_gpu: bool, passes: int = 1
+    score: Score, shape: tuple[int, ...], keys: int, value_dim: int, dtype: str, *, on_gpu: bool, passes: int | None
 ) -> float:
-    """Return the cost of ``passes`` first passes for queries of ``shape``, as a number of pairs that take as long.
+    """Return the cost of a first pass for queries of ``shape``, as a number of pairs that take as long.
 
-    The cost is at least that of planning twice.
+    That is the cost of a pass that succeeds, or else an upper bound on that of this many ``passes``. It is at least
+    that of planning twice.
     """
     batch, heads, rows, dim = shape
-    token_flops = MIN_TOKEN_PAIRS[type(score)] * pair_flops(score, dim, 0)
-    if isinstance(score, Distance):  # values are sorted at the speed of a window's pass
-        token_flops += MIN_TOKEN_PAIRS[DotProduct] * 2 * value_dim
-    flops = max(passes * batch * heads * (rows + keys) * token_flops, MIN_SAVED_FLOPS)
+    token_flops: float = MIN_TOKEN_PAIRS[type(score)] * pair_flops(score, dim, 0)
+    if isinstance(score, Distance):
+        if passes is None and not on_gpu:
+            token_flops *= SEARCH_SHARES[dtype]
+        token_flops += MIN_TOKEN_PAIRS[DotProduct] * 2 * value_dim  # values are sorted at the speed of a window's pass
+    flops = max((passes or 1) * batch * heads * (rows + keys) * token_flops, MIN_SAVED_FLOPS)
     return flops / pair_flops(score, dim, value_dim) * (GPU_SPEEDS[type(score)] if on_gpu else 1)
 
 
@@ -77,7 +83,6 @@ def require_bounds(attention: Attention) -> None:
         raise NoSkipping("a function of products, or a scale for each head, has no bound")
     if isinstance(score, Distance) and attention.bias is not None:
         raise NoSkipping("distances of points have no bound beside a bias by the distance of tokens")
-    token_tables_of(score.node)
 
 
 @dataclass(frozen=True)
@@ -99,6 +104,7 @@ class FirstPass(ABC):
     queries: Side
     keys: Side
     visibility: Visibility
+    segment_finder: SegmentFinder
     outputs: Mapping[str, bool]
     room_bytes: int
     threads: int
@@ -109,15 +115,23 @@ class FirstPass(ABC):
     break_even: float = 1.0
     expected_runs: int = 1  # how often the plan will run; every run gains from this one pass
     spread_bits: np.ndarray | None = None
+    repeated_version: int | None = None  # that of the job whose verdict it repeats
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
-        if self.resources.size_bytes > self.room_bytes * RESERVED_SHARE or self._vector_bytes > self.room_bytes / 2:
-            needed_bytes = max(self.resources.size_bytes / RESERVED_SHARE, 2 * self._vector_bytes)
-            reason = f"a first pass needs {format_bytes(int(needed_bytes - self.room_bytes))} more of the budget"
+        if self._needed_bytes > self.room_bytes:
+            reason = f"a first pass needs {format_bytes(int(self._needed_bytes - self.room_bytes))} more of the budget"
             raise NoRoomToSkip(reason) if self._saves(0) else NoSkipping(reason)
         if not self._saves(0):
             raise NoSkipping(TOO_SMALL)
+
+    @property
+    def _needed_bytes(self) -> float:
+        return max(self.resources.size_bytes / RESERVED_SHARE, 2 * self._vector_bytes)
+
+    def has_ample_room(self) -> bool:
+        """Whether a larger budget would hardly save pairs."""
+        return self._needed_bytes <= self.room_bytes
 
     def sampled(self, values: Values | None) -> Self:
         """Return the pass with the gaps that its ``values`` allow, if a sample says that it is worth trying."""
@@ -125,7 +139,7 @@ class FirstPass(ABC):
             self._check_sample()
             return self
         if not values.is_scanned:  # most calls that gain nothing need not read their values
-            self._with_equal_values._check_sample()
+            self.with_equal_values._check_sample()
         first = self.with_values(values)
         first._check_sample()
         return first
@@ -147,7 +161,7 @@ class FirstPass(ABC):
         return replace(self, keys=keys, spread_bits=values.scan.spread_bits)
 
     @property
-    def _with_equal_values(self) -> Self:
+    def with_equal_values(self) -> Self:
         """The best case of this pass, for estimates only."""
         return replace(self, spread_bits=np.zeros(self.queries.points.shape[:2]))
 
@@ -159,6 +173,18 @@ class FirstPass(ABC):
     @abstractmethod
     def _check_sample(self) -> None:
         """Check by a sample of the tokens that the pass is worth trying."""
+
+    @abstractmethod
+    def seems_sparse(self) -> bool:
+        """Whether most pairs of a sample are provably negligible, in whatever order the tokens are stored."""
+
+    def could_gain(self) -> bool:
+        """Whether skipping would pay if the values, the order and the budget allowed it."""
+        return self._saves(0) and self.with_equal_values.seems_sparse()
+
+    def check_order_and_bounds(self) -> None:
+        """Check that neither the order of the tokens nor the form of the score stands in the way."""
+        self._require_few_layers()
 
     @abstractmethod
     def describe(self) -> str:
@@ -188,6 +214,10 @@ class FirstPass(ABC):
             share = live_pairs / max(1, self._pairs)
             raise NoSkipping(f"a first pass has left {share:.0%} of the pairs, too many or too scattered to gain time")
         return verdict
+
+    def live_share(self, verdict: Verdict) -> float:
+        """Return the share of the pairs that a ``verdict`` leaves, among those that would be computed without it."""
+        return self._count(verdict.live) / max(1, self._pairs)
 
     def repeat(self, stored: object, findings_path: str = "") -> Verdict | None:
         """Return the verdict that a job has ``stored``; None if that cannot be one of this problem.
@@ -247,17 +277,22 @@ class FirstPass(ABC):
         heads_per_mask = batch * heads // math.prod(mask_grid)
         return heads_per_mask * pairs
 
-    def _saves(self, live_pairs: float, passes: int = 1) -> bool:
-        """Whether computing only ``live_pairs`` would save the cost of this many first ``passes``."""
+    def _saves(self, live_pairs: float, passes: int | None = None) -> bool:
+        """Whether computing only ``live_pairs`` would save the cost of a first pass; see ``pass_pairs``."""
         shape = self.queries.points.shape
+        score = self.attention.score
         cost = pass_pairs(
-            self.attention.score, shape, self.keys.tokens, self._value_dim, on_gpu=self.on_gpu, passes=passes
+            score, shape, self.keys.tokens, self._value_dim, self.keys.dtype, on_gpu=self.on_gpu, passes=passes
         )
         return live_pairs <= min(MAX_LIVE_SHARE * self._pairs, self._pairs - cost / self.expected_runs)
 
     def _require_few_layers(self) -> None:
+        """Require a mask that a pass in stored order can follow."""
+        if self.visibility.compared_ids is not None:
+            raise single_pairs()
         if len(self.visibility.intervals.layers) > MAX_LAYERS:
-            raise NoSkipping(f"the mask shows a query more than {MAX_LAYERS} separate ranges of keys")
+            remedy = "Use a mask of the keys, or fewer ranges"
+            raise NoSkipping(f"the mask shows a query more than {MAX_LAYERS} separate ranges of keys", remedy)
 
     def _is_usable(self, intervals: Mask) -> bool:
         """Whether a plan can use the ``intervals``. The transpose of too many would be evaluated pair by pair."""

@@ -17,6 +17,7 @@ from .clouds import classes_at
 from .decay import Decay
 from .hidden_windows import HiddenKeys
 from .reading import Resources
+from .segments import HiddenSegments
 
 
 def widened(scores: np.ndarray | float, direction: int, dtype: str) -> np.ndarray:
@@ -39,7 +40,7 @@ class Floors:
 
     ``layers`` say which keys a row sees; None means all. If the points of the ``keys`` (n, D) are given, they are
     measured one by one. Otherwise the far corners of boxes stand in for them, which leaves 2 to 6 times the pairs.
-    No floor rests on the keys that are ``hidden`` from its row.
+    No floor rests on the keys that are ``hidden`` from its row, or on those before ``first_key``.
 
     The queries and the keys have classes if the score has a table of them.
     """
@@ -51,9 +52,14 @@ class Floors:
     keys: np.ndarray | None
     weights: np.ndarray | None
     resources: Resources
-    hidden: HiddenKeys | None = None
+    hidden: HiddenKeys | HiddenSegments | None = None
     query_classes: np.ndarray | None = None
     key_classes: np.ndarray | None = None
+    first_key: int = 0
+
+    def hidden_segments(self, rows: np.ndarray) -> np.ndarray | None:
+        """Return the segment that each of the ``rows`` does not see, if there is one."""
+        return self.hidden.queries.take(rows) if isinstance(self.hidden, HiddenSegments) else None
 
     def decay_of(self, rows: np.ndarray, key_classes: np.ndarray | None = None) -> Decay:
         """Return the bounds between ``rows`` and keys of these classes, by default typical ones. Both broadcast."""
@@ -84,7 +90,10 @@ class Floors:
         assert self.keys is not None
         weights = None if self.weights is None else _of_nodes(self.weights, nodes, size)
         classes = None if self.key_classes is None else _of_nodes(self.key_classes, nodes, size, beyond=0)
-        return _Probes(_of_nodes(self.keys, nodes, size), weights, classes)
+        keys = _of_nodes(self.keys, nodes, size)
+        if self.first_key:
+            np.copyto(keys[:, :, 0], np.nan, where=_places(nodes, size) < self.first_key)
+        return _Probes(keys, weights, classes)
 
     def _visible_keys(self, rows: np.ndarray, nodes: np.ndarray, size: int) -> _Probes:
         """Like ``_all_keys``, but without those that are hidden from the ``rows``.
@@ -94,7 +103,7 @@ class Floors:
         """
         assert self.keys is not None
         assert self.hidden is not None
-        places = (nodes[:, :, None] * size + np.arange(size)).reshape(len(rows), -1)
+        places = _places(nodes, size)
         is_hidden = self.hidden.among(rows, places)
         count = places.shape[1]
         first_keys = np.minimum(places[:, 0], self.tree.tokens - 1)
@@ -108,7 +117,8 @@ class Floors:
             lacking = lacking[is_hidden[lacking].sum(axis=1) > count - self.rank]
         keys = self.keys.take(places, axis=0, mode="clip")
         np.copyto(keys[:, :, 0], np.nan, where=is_hidden)
-        return _Probes(keys, None if self.weights is None else self.weights.take(places, mode="clip"))
+        weights = None if self.weights is None else self.weights.take(places, mode="clip")
+        return _Probes(keys, weights, classes_at(self.key_classes, places))
 
     def _by_keys(self, rows: np.ndarray, points: np.ndarray, probes: _Probes) -> np.ndarray:
         """Return the floor of each point from the distances to its ``probes``."""
@@ -144,19 +154,35 @@ class Floors:
 
     def _by_corner(self, rows: np.ndarray, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
         """Return the floor of each point from the far corner of its node; -inf if the node has too few keys."""
-        _, _, counts, lightest, heaviest, narrowest, widest = self.tree.levels[level]
+        of_nodes = self.tree.levels[level]
+        segments = self.hidden_segments(rows)
+        needed_keys = self.rank + (self.hidden.window.width if isinstance(self.hidden, HiddenKeys) else 0)
+        has_keys = of_nodes.counts.take(nodes) >= needed_keys
+        if segments is not None and needed_keys == 1:
+            has_keys &= ~of_nodes.lie_within(nodes, segments)
+        elif segments is not None:
+            has_keys &= of_nodes.lie_outside(nodes, segments)
+
+        # The floor may rest on the widest or the heaviest key only if the row sees it.
         squares = self.tree.farthest(points, level, nodes)
-        floors = self.decay_of(rows, classes_at(widest, nodes)).floor_within(squares)
-        needed_keys = self.rank if self.hidden is None else self.rank + self.hidden.window.width
-        if narrowest is not None and widest is not None and needed_keys > 1:
-            assert needed_keys == 2, "only top_k needs more, and it takes no tables"
-            other_classes = np.minimum(narrowest.take(nodes), widest.take(nodes))  # an empty node has none
-            floors = np.minimum(floors, self.decay_of(rows, other_classes).floor_within(squares))
-        # The heaviest key need not be the widest.
-        weights = heaviest if needed_keys == 1 and widest is None else lightest
+        widest = classes_at(of_nodes.widest, nodes)
+        floors = self.decay_of(rows, widest).floor_within(squares)
+        if of_nodes.narrowest is not None and widest is not None and (needed_keys > 1 or self.hidden is not None):
+            narrowest = self.decay_of(rows, np.minimum(of_nodes.narrowest.take(nodes), widest))  # also if it is empty
+            if needed_keys == 2 and self.hidden is None:
+                floors = np.minimum(floors, narrowest.floor_within(squares))
+            else:
+                floors = narrowest.floor_within_from(squares)
+        rests_on_heaviest = needed_keys == 1 and widest is None and self.hidden is None
+        weights = of_nodes.heaviest if rests_on_heaviest else of_nodes.lightest
         if weights is not None:
             floors += widened(weights.take(nodes), -1, points.dtype.name)
-        return np.where(counts.take(nodes) >= needed_keys, floors, -np.inf)
+        return np.where(has_keys, floors, -np.inf)
+
+
+def _places(nodes: np.ndarray, size: int) -> np.ndarray:
+    """Return the places (n, m * size) of the keys of ``nodes`` (n, m) of ``size`` keys each."""
+    return (nodes[:, :, None] * size + np.arange(size)).reshape(len(nodes), -1)
 
 
 def _of_nodes(array: np.ndarray, nodes: np.ndarray, size: int, beyond: float = np.nan) -> np.ndarray:

@@ -17,6 +17,7 @@ from .boxes import Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, StoredCloud
 from .hidden_windows import HiddenKeys, HiddenWindow
 from .reading import Head, Resources, Side, key_head_of
+from .segments import HiddenSegments, Segments
 from .visibility import Visibility
 
 
@@ -33,7 +34,9 @@ class HeadClouds(NamedTuple):
     borders: np.ndarray
     layers: Sequence[IntervalMask] | None
     sees_own: bool
-    hidden: HiddenKeys | None = None
+    hidden: HiddenKeys | HiddenSegments | None = None
+    key_order: np.ndarray | None = None  # the caller's index of each key, if they are sorted
+    first_key: int = 0  # the keys before it belong to other segments
 
 
 def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, resources: Resources) -> HeadClouds:
@@ -52,7 +55,7 @@ def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, r
 
 def sorted_head(
     inputs: Inputs, queries: Side, keys: Side, arrangements: Sequence[Arrangement], head: Head, *, sees_own: bool,
-    window: HiddenWindow,
+    window: HiddenWindow, segments: Segments | None,
 ) -> HeadClouds:  # fmt: skip
     """Return a query ``head`` of the sorted ``inputs``, without the hidden keys at their end."""
     of_queries = arrangements[0]
@@ -64,20 +67,25 @@ def sorted_head(
     if inputs.masks:
         is_visible = array_of(inputs.masks[0])[head][0, :key_count]
         weights = np.where(is_visible, np.zeros(key_count, dtype) if weights is None else weights, -np.inf)
-    key_kinds = KEY_KINDS.repeat(of_keys.group_sizes[key_head])[:key_count]
-    hidden = None
+    key_kinds = of_keys.kinds(key_head, KEY_KINDS)[:key_count]
+    key_order = of_keys.order[key_head][:key_count]
+    hidden: HiddenKeys | HiddenSegments | None = None
     if window.width:
-        hidden = HiddenKeys(window, of_queries.order[head], of_keys.order[key_head][:key_count])
-    query_kinds = QUERY_KINDS.repeat(of_queries.group_sizes[head])
+        hidden = HiddenKeys(window, of_queries.order[head], key_order)
+    elif segments is not None and segments.are_inverse:
+        query_segments = segments.of_tokens("query", head[0])[of_queries.order[head]]
+        hidden = HiddenSegments(query_segments, segments.of_tokens("key", head[0])[key_order])
+    query_kinds = of_queries.kinds(head, QUERY_KINDS)
     query_classes = queries.classes_at(of_queries.order[head])
-    key_classes = keys.classes_at(of_keys.order[key_head][:key_count])
+    key_classes = keys.classes_at(key_order)
     return HeadClouds(
         queries=SortedCloud(array_of(inputs.q)[head], dtype, query_kinds, classes=query_classes),
         keys=SortedCloud(array_of(inputs.k)[key_head][:key_count], dtype, key_kinds, weights, key_classes),
-        borders=np.cumsum(of_queries.group_sizes[head]),
+        borders=np.unique(of_queries.group_sizes[head].cumsum()),
         layers=None,
         sees_own=sees_own and hidden is None,
         hidden=hidden,
+        key_order=key_order,
     )
 
 

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 
 from ..scoring.scores.score import Distance
-from .arrangement import CELL, Arrangement
+from .arrangement import Arrangement
 from .boxes import Tree
 from .clouds import SortedCloud
 from .decay import DistanceRounding, decay_of
 from .floors import Floors
 from .heads import HeadClouds, largest_square, sorted_head, stored_head
 from .order import Order
-from .reading import Head, Resources, Side
+from .reading import Head, Resources, Side, key_head_of
 from .search import PROBES, HeadSearch
+from .segment_search import runs_by_segment
+from .segments import HiddenSegments
 from .sortable_mask import SortableMask
 from .sorting import MAX_TOKENS
+from .spatial_order import CELL
 from .verdict import SORTED, STORED
 
 # The queries in a leaf, which share one search: a panel of the CPU kernel, or a part of a GPU's launch.
@@ -111,7 +115,7 @@ class NearKeySearch:
         for head in self.queries.heads:
             if max_runs < self.queries.tokens // self.settings.leaf:  # each leaf has at least one run
                 return None
-            runs = self._runs_of_head(self._clouds(head), head, max_runs)
+            runs = self._runs_of_head(head, max_runs)
             if runs is None:
                 return None
             of_heads.append(runs.astype(np.int64, copy=False))
@@ -124,11 +128,27 @@ class NearKeySearch:
             return stored_head(self.queries, self.keys, self.mask.visibility, head, self.resources)
         return sorted_head(
             arranged.order.inputs, self.queries, self.keys, arranged.arrangements, head,
-            sees_own=not self.mask.leaves_one_out(head), window=self.mask.window(head),
+            sees_own=not self.mask.leaves_one_out(head), window=self.mask.window(head), segments=self.mask.segments,
         )  # fmt: skip
 
-    def _runs_of_head(self, clouds: HeadClouds, head: Head, max_runs: int) -> np.ndarray | None:
-        """Build the tree of one head and search it. Return the runs (3, n); None if they exceed ``max_runs``.
+    def _runs_of_head(self, head: Head, max_runs: int) -> np.ndarray | None:
+        clouds = self._clouds(head)
+        segments = self.mask.segments
+        arrangements = self.arranged.arrangements
+        if not arrangements:
+            return self._search(head, clouds, max_runs, is_square=self.mask.is_square)
+        is_square = len(arrangements) == 1
+        if segments is None or segments.are_inverse:
+            return self._search(head, clouds, max_runs, is_square=is_square)
+        row_borders = arrangements[0].slot_borders(head)
+        key_borders = arrangements[-1].slot_borders(key_head_of(head, self.queries.points, self.keys.points))
+        search = partial(self._search, head)
+        return runs_by_segment(
+            clouds, segments, head[0], row_borders, key_borders, search, max_runs, is_square=is_square
+        )
+
+    def _search(self, head: Head, clouds: HeadClouds, max_runs: int, *, is_square: bool) -> np.ndarray | None:
+        """Build a tree of the keys and search it. Return the runs (3, n); None if they exceed ``max_runs``.
 
         A run is the first row of a leaf, the first key, and the key after the last. ``Floors`` bounds the ``rank``-th
         best score of each query from below. The search drops the keys whose scores are a ``gap`` below that floor.
@@ -136,7 +156,8 @@ class NearKeySearch:
         _, head_number = head
         if not clouds.keys.tokens:
             return np.zeros((3, 1), np.int64)  # one empty run for all rows
-        tree = Tree(clouds.keys, self.settings.cell, self.factors, self.resources)
+        key_segments = clouds.hidden.keys if isinstance(clouds.hidden, HiddenSegments) else None
+        tree = Tree(clouds.keys, self.settings.cell, self.factors, self.resources, key_segments)
         rounding = DistanceRounding.of(len(self.factors), self.keys.dtype)
         limit = np.inf
         if self.score.formula is not None:  # a formula is bounded only up to the largest distance that occurs
@@ -157,7 +178,13 @@ class NearKeySearch:
             hidden=clouds.hidden,
             query_classes=clouds.queries.classes,
             key_classes=clouds.keys.classes,
+            first_key=clouds.first_key,
         )
+
+        def own_floors(places: np.ndarray) -> np.ndarray:
+            assert tables is not None
+            return tables.own_floors(places if clouds.key_order is None else clouds.key_order[places])
+
         return HeadSearch(
             queries=clouds.queries,
             floors=floors,
@@ -166,10 +193,11 @@ class NearKeySearch:
             costly_keys=self._costly_keys(),
             run_keys=self.run_keys,
             borders=clouds.borders,
-            is_square=self.mask.is_square,
+            is_square=is_square,
             sees_own=clouds.sees_own,
             factors=self.factors,
             resources=self.resources,
+            own_floors=None if tables is None else own_floors,
         ).runs(max_runs)
 
     def _costly_keys(self) -> float:

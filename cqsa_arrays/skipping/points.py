@@ -16,28 +16,29 @@ from typing import Any, Self, cast
 
 import numpy as np
 
-from ..scoring.masking.condition import FIRST_ARRAY, Condition
-from ..scoring.ranges import Range
+from ..scoring.expressions.tree import Node, variables_of
+from ..scoring.masking.condition import FIRST_ARRAY, Condition, joined_by
 from ..scoring.scores.score import Distance
 from ..system.caches import lazy_attribute
-from ..system.units import format_bytes
-from .arrangement import Arrangement, Arranger
+from .arrangement import Arrangement, Arranger, slot_count
 from .boxes import MAX_NODES, Tree
 from .decay import nan_has_no_weight
 from .errors import NoRoomToSkip, NoSkipping
 from .findings import Findings
-from .first_pass import RESERVED_SHARE, FirstPass, pair_flops
+from .first_pass import RESERVED_SHARE, TOO_SMALL, FirstPass, pair_flops
 from .heads import array_of
 from .near_keys import Arranged, NearKeySearch, Settings, first_leaf, max_leaf
-from .near_masks import near_mask, sorted_intervals
+from .near_masks import near_mask, other_segments, sorted_intervals
 from .order import Order
+from .ordering import HELD_SHARE, ONE_CALL_FOR_EACH, Ordering
 from .permutation import PLACE_BYTES
-from .reading import MIN_SLICE_BYTES, Head, read_block
+from .reading import MIN_SLICE_BYTES, Head, Side, identity
+from .same_points import have_same_points
 from .sample import Sample
 from .search import PROBES
-from .sortable_mask import SortableMask
-from .sorting import MAX_TOKENS, Sorting
-from .verdict import VERSION, Verdict
+from .segments import Segments
+from .sorting import Sorting
+from .verdict import FIRST_VERSION_WITH_VALUES, VERSION, Verdict
 
 # Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
 RUN_BYTES = 224
@@ -60,8 +61,6 @@ MAX_LOOSENESS = 2.0
 CAUTIOUS_PASSES = 2
 # The overhead of a run for each of its rows, in operations.
 RUN_FLOPS = 7000
-# The sorted inputs and the mask leave one reserved share to temporary arrays, and one to the plan.
-HELD_SHARE = 1 - 2 * RESERVED_SHARE
 # At least this much of the budget, 3.5 MiB, is left to the plan, so that it has room for its smallest blocks.
 MIN_PLAN_BYTES = 7 << 19
 # If sorted inputs are on disk, the mask gets only one of this many parts of its room. The rest goes to the plan: the
@@ -69,7 +68,12 @@ MIN_PLAN_BYTES = 7 << 19
 ROOM_PARTS_WITH_DISK = 3
 # A repeated search must find the runs of its job, however many they are.
 UNLIMITED_RUNS = 2**62
-NO_ROOM_TO_SORT = "the coordinates do not fit the budget"
+# A budget is ample if it holds this many runs for each leaf.
+AMPLE_RUNS = 8
+# Tokens without bounds are a cause of a slow call if they are more than this share.
+MAX_SPECIAL_SHARE = 0.2
+# Sorting and searching a segment takes this many operations, besides those for its tokens.
+SEARCH_FLOPS = 1e8
 
 
 class PointPass(FirstPass):
@@ -79,27 +83,72 @@ class PointPass(FirstPass):
         super().check_shapes()
         if not np.isfinite(self._factors).all():
             raise NoSkipping("the bandwidth is so small that its inverse overflows")
-        if self.keys.tables is not None:
-            self._check_tables()
-        if not self._mask.is_separable:
+        if (
+            self.keys.tables is not None
+            and self.queries.points.shape[1] > 1
+            and "head" in variables_of(self._score.node)
+        ):
+            reason = "a score function of both the head and a table of the queries or keys has no bound"
+            raise NoSkipping(reason, ONE_CALL_FOR_EACH)
+        if not self._ordering.plain_mask.is_separable and not self._ordering.may_have_segments:
             self._require_few_layers()
 
-    def _check_tables(self) -> None:
-        if len(self.queries.heads) > 1:  # each has an order of its own, and they share the tables
-            raise NoSkipping("a table of the queries or keys allows skipping only for a single head and batch entry")
-        if self.relevance.bits is None:
-            raise NoSkipping("top_k has no bound for a score with a table of the queries or keys")
+    def _check_segments(self, segments: Segments) -> None:
+        """Check that the time for searching each of the ``segments`` by itself still leaves a gain."""
+        if segments.are_inverse or segments.score is not None:
+            return
+        searches = sum(int(segments.are_searched(entry).sum()) for entry, _ in self.queries.heads)
+        if not searches or not self._saves(searches * SEARCH_FLOPS / self._pair_flops):
+            raise NoSkipping(TOO_SMALL)
 
     def _check_sample(self) -> None:
         if self._takes_as_long_as(UNSAMPLED_PASSES):
             return
-        seems_sparse = self._has_far_pairs(partial(Sample.far_share, in_stored_order=False))
-        if not seems_sparse and not self._has_close_keys():
+        if not self.seems_sparse():
             raise NoSkipping("in a sample of the points, too few keys are provably negligible")
-        why_unsorted = self._with_shared_points._why_unsorted
-        if why_unsorted and not self._has_far_pairs(partial(Sample.far_share, in_stored_order=True)):
-            reason = f"points that follow each other are not near, and they keep their order: {why_unsorted}"
-            raise NoRoomToSkip(reason) if why_unsorted.startswith(NO_ROOM_TO_SORT) else NoSkipping(reason)
+        if self._ordering.segments is not None:
+            self._check_segments(self._ordering.segments)
+        self._check_order()
+
+    def _check_order(self) -> None:
+        """Check that the points can be sorted, or that a sample finds those near that follow each other."""
+        why = self._with_shared_points._ordering.why_inputs_are_unsorted
+        if why is None:
+            return
+        self._require_stored_order(why)
+        if not self._has_far_pairs(partial(Sample.far_share, in_stored_order=True)):
+            reason = f"points that follow each other are not near, and they keep their order: {why}"
+            raise type(why)(reason, why.remedy)
+
+    def _require_stored_order(self, why: NoSkipping) -> None:
+        """Require a mask that a search in stored order can follow. If only the budget stops sorting, blame that."""
+        try:
+            self._require_few_layers()
+        except NoSkipping:
+            if isinstance(why, NoRoomToSkip):
+                raise NoRoomToSkip(f"the points keep their order: {why}") from None
+            raise
+
+    def could_gain(self) -> bool:
+        def far_share(sample: Sample, head: Head) -> float:
+            return replace(sample, by_scores=True).far_share(head, in_stored_order=False)
+
+        return super().could_gain() or (self._saves(0) and self.with_equal_values._has_far_pairs(far_share))
+
+    def check_order_and_bounds(self) -> None:
+        spelling = "Write it without differences that cancel, and without the logarithm of an exponential"
+        if not self.seems_sparse():
+            raise NoSkipping("the score function falls with the distance, but its bounds cannot prove it", spelling)
+        self._check_order()
+        if self._ordering.segments is not None and self._ordering.segments.score is not None:
+            return
+        for side in (self.queries, self.keys):
+            if side.classes is not None and side.classes.special_share > MAX_SPECIAL_SHARE:
+                reason = f"for {side.classes.special_share:.0%} of the entries of its table, the score has no bound"
+                raise NoSkipping(reason, f"If they are 0 or NaN, hide those points by a mask. Else: {spelling}")
+
+    def seems_sparse(self) -> bool:
+        return self._has_far_pairs(partial(Sample.far_share, in_stored_order=False)) or self._has_close_keys()
 
     def _takes_as_long_as(self, passes: int) -> bool:
         """Whether computing all pairs takes at least as long as this many first ``passes``."""
@@ -111,8 +160,8 @@ class PointPass(FirstPass):
             return False
 
         def far_share(sample: Sample, head: Head) -> float:
-            own_keys = 1 if self._mask.leaves_one_out(head) else 0
-            hidden_keys = own_keys + self._mask.window(head).width  # they may be the nearest
+            own_keys = 1 if self._ordering.plain_mask.leaves_one_out(head) else 0
+            hidden_keys = own_keys + self._ordering.plain_mask.window(head).width  # they may be the nearest
             return sample.far_share_by_scan(head, self.relevance.rank + hidden_keys)
 
         return self._has_far_pairs(far_share)
@@ -122,7 +171,7 @@ class PointPass(FirstPass):
         """Whether a search may measure single keys. Without that, a close key gives no better floor."""
         if self.on_gpu:
             return False
-        return self._sorts or self._sorts_only_if_q_equals_k
+        return self._ordering.may_have_segments or self._ordering.sorts or self._sorts_only_if_q_equals_k
 
     def _has_far_pairs(self, far_share: Callable[[Sample, Head], float]) -> bool:
         """Whether the ``far_share`` of negligible pairs is large enough in the samples of enough heads."""
@@ -158,7 +207,9 @@ class PointPass(FirstPass):
         return MAX_LOOSENESS
 
     def describe(self) -> str:
-        order = f"in stored order: {self._why_unsorted}" if self._why_unsorted else "sorted in space"
+        if self._ordering.why_unsorted is not None and not self._sorts_only_if_q_equals_k:
+            self._require_stored_order(self._ordering.why_unsorted)
+        order = f"in stored order: {self._ordering.why_unsorted}" if self._ordering.why_unsorted else "sorted in space"
         if self._sorts_only_if_q_equals_k:
             order = f"sorted in space if q equals k, else {order}"
         return f"distant keys, after a first pass, with the points {order}"
@@ -167,7 +218,7 @@ class PointPass(FirstPass):
         if self._sorts_only_if_q_equals_k:  # sorting takes more space
             return self._with_k_as_q.disk_bytes(output_bytes, durable=durable)
         run_bytes = STORED_RUN_BYTES * len(self.queries.heads) * self.queries.tokens
-        if not self._sorts:
+        if not self._ordering.sorts:
             return run_bytes if durable else 0
         total_bytes = self._sorting.disk_bytes + self._restoring_bytes(output_bytes)
         if durable:  # a job stores its findings, and restores the order in a copy of the outputs
@@ -188,8 +239,11 @@ class PointPass(FirstPass):
 
     def _decide(self) -> Verdict:
         shared = self._with_shared_points
-        probes = shared._sorts and self._can_afford_probes
-        return shared._search(Settings(sorts=shared._sorts, leaf=self._first_leaf, probes=probes))
+        why_unsorted = shared._ordering.why_inputs_are_unsorted
+        if why_unsorted is not None:
+            self._require_stored_order(why_unsorted)
+        sorts = why_unsorted is None
+        return shared._search(Settings(sorts, self._first_leaf, probes=sorts and self._can_afford_probes))
 
     @property
     def _first_leaf(self) -> int:
@@ -213,11 +267,9 @@ class PointPass(FirstPass):
 
     def _search(self, settings: Settings) -> Verdict:
         """Search for the keys near each leaf of queries. Double the leaves until the mask fits the budget."""
-        if not settings.sorts:
-            self._require_few_layers()
         arranged = self._in_search_order(settings)
         while settings.leaf <= max_leaf(self.queries.tokens, self.keys.tokens):
-            runs = self._runs(arranged, settings, self._max_runs(arranged, settings))
+            runs = self._runs(arranged, settings, self._max_runs(settings))
             if runs is not None:
                 verdict = self._verdict(arranged, settings, runs)
                 if verdict is not None:
@@ -232,13 +284,14 @@ class PointPass(FirstPass):
             return None
         shared = self._with_shared_points
         sorted_sides = shared._sorting.sides if settings.sorts else ()
-        findings = Findings.read(findings_path, stored["checksum"], sorted_sides, len(self.queries.heads))
+        slots = slot_count(shared._ordering.segments)
+        findings = Findings.read(findings_path, stored["checksum"], sorted_sides, slots, len(self.queries.heads))
         if findings is not None:
             arranged = shared._sort_inputs(findings.arrangements)
             return shared._verdict(arranged, settings, findings.runs)
 
         # The file is missing or damaged, so search again. The gaps of earlier versions did not depend on the values.
-        if stored.get("version") == VERSION:
+        if stored.get("version") in range(FIRST_VERSION_WITH_VALUES, VERSION + 1):
             shared = shared.with_values(shared.values())
         arranged = shared._in_search_order(settings)
         runs = shared._runs(arranged, settings, UNLIMITED_RUNS)
@@ -276,25 +329,16 @@ class PointPass(FirstPass):
         """Whether q is another array than k, with the same elements."""
         if not self._q_may_be_copy_of_k:
             return False
-        for head in self.keys.heads:
-            for tokens in self.resources.slices(self.keys.tokens, self.keys.point_bytes):
-                if not self._are_equal_at(head, tokens):
-                    return False
-        return True
-
-    def _are_equal_at(self, head: Head, tokens: Range) -> bool:
-        queries = read_block(self.queries.points, head, tokens, self.keys.dtype)
-        keys = read_block(self.keys.points, head, tokens, self.keys.dtype)
-        return np.array_equal(queries, keys, equal_nan=True)
+        return all(have_same_points(self.queries, head, self.keys, head, self.resources) for head in self.keys.heads)
 
     @property
     def _q_may_be_copy_of_k(self) -> bool:
-        return not self._sorting.is_square and self.queries.points.shape == self.keys.points.shape
+        return not self._ordering.q_is_k and self.queries.points.shape == self.keys.points.shape
 
     @property
     def _sorts_only_if_q_equals_k(self) -> bool:
         """Whether the points can be sorted only if q is a copy of k. A plan reads no input, so it cannot tell."""
-        return not self._sorts and self._q_may_be_copy_of_k and self._with_k_as_q._sorts
+        return not self._ordering.sorts and self._q_may_be_copy_of_k and self._with_k_as_q._ordering.sorts
 
     @property
     def _held_room_bytes(self) -> int:
@@ -302,60 +346,73 @@ class PointPass(FirstPass):
         return min(int(self.room_bytes * HELD_SHARE), self.room_bytes - MIN_PLAN_BYTES)
 
     @lazy_attribute
-    def _sorting(self) -> Sorting:
-        room_bytes = self._held_room_bytes
-        peak_room_bytes = int(self.room_bytes * (1 - RESERVED_SHARE))  # the plan's share is still free
-        return Sorting(
-            self.queries, self.keys, self.visibility, room_bytes, peak_room_bytes, self.resources, self.scratch
+    def _ordering(self) -> Ordering:
+        return Ordering(
+            queries=self.queries,
+            keys=self.keys,
+            visibility=self.visibility,
+            segment_finder=self.segment_finder,
+            may_sort=self.may_sort,
+            is_top_k=self.relevance.bits is None,
+            room_bytes=self._held_room_bytes,
+            peak_room_bytes=int(self.room_bytes * (1 - RESERVED_SHARE)),  # the plan's share is still free
+            resources=self.resources,
+            scratch=self.scratch,
+            repeated_version=self.repeated_version,
         )
 
-    @lazy_attribute
-    def _mask(self) -> SortableMask:
-        # Only the CPU kernel of ``top_k`` can hide windows, because it knows the caller's indices.
-        is_top_k = self.relevance.bits is None
-        kernel_hides_windows = self.may_sort and is_top_k
-        return SortableMask(self.visibility, self.queries.heads, self._sorting.is_square, kernel_hides_windows)
-
     @property
-    def _sorts(self) -> bool:
-        """Whether the points can be sorted in space."""
-        return self._why_unsorted is None
+    def _sorting(self) -> Sorting:
+        return self._ordering.sorting
 
-    @lazy_attribute
-    def _why_unsorted(self) -> str | None:
-        """The reason why the points must keep their stored order; None if they can be sorted."""
-        if not self.may_sort:
-            return "this kernel needs it"
-        if not self._mask.allows_sorting:
-            return "the mask depends on it"
-        if max(self.queries.tokens, self.keys.tokens) > MAX_TOKENS:
-            return "they are too many to sort"
-        if self._sorting.lacking_bytes > 0:
-            more = format_bytes(int(self._sorting.lacking_bytes / HELD_SHARE))
-            return f"{NO_ROOM_TO_SORT}, by {more}"
-        return None
+    def has_ample_room(self) -> bool:
+        if not super().has_ample_room() or isinstance(self._ordering.why_unsorted, NoRoomToSkip):
+            return False
+        leaves = len(self.queries.heads) * self.queries.tokens / self._first_leaf
+        enough_runs = (
+            self._max_runs(Settings(self._ordering.sorts, self._first_leaf, probes=False)) >= AMPLE_RUNS * leaves
+        )
+        return enough_runs and not self._ordering.lacks_room_for_segments
+
+    def _bounded(self, side: Side, settings: Settings) -> Side:
+        """Return a ``side`` as the search bounds it. Within a segment of equal labels, their tables do not count."""
+        has_labels = (
+            settings.sorts and self._ordering.segments is not None and self._ordering.segments.score is not None
+        )
+        return replace(side, tables=None) if has_labels else side
 
     def _in_search_order(self, settings: Settings) -> Arranged:
         """Return the inputs as the search needs them: sorted in space, or left as they are stored."""
         if not settings.sorts:
             return Arranged((), None)
+        keys = self._bounded(self.keys, settings)
+        if self.relevance.by_values and not keys.has_ordinary_values:
+            keys = replace(keys, allows_nan_values=identity(keys.sources["v"]) != identity(keys.points))
         arranger = Arranger(
-            self.queries, self.keys, self.visibility, self._sorting.is_square, self._keys_for_nan, self._factors,
-            self.resources, self._sorting.spare_bytes,
-        )  # fmt: skip
+            queries=self._bounded(self.queries, settings),
+            keys=keys,
+            visibility=self.visibility,
+            is_square=self._sorting.is_square,
+            keys_for_nan=self._keys_for_nan,
+            factors=self._factors,
+            resources=self.resources,
+            spare_bytes=self._sorting.spare_bytes,
+            segments=self._ordering.segments,
+            share_order=self._sorting.heads_share_order,
+        )
         return self._sort_inputs(arranger.run())
 
     @property
     def _keys_for_nan(self) -> int:
         """How many of the first keys decide the result of a query with a NaN; 0 if it must see all of them."""
         has_key_outputs = any(self.outputs.values())
-        if has_key_outputs or self._sorting.needs_booleans:
+        if has_key_outputs or self._sorting.needs_booleans or self._ordering.segments is not None:
             return 0
         query_heads = self.queries.points.shape[1]
         if not nan_has_no_weight(self._score, query_heads):
             return 0
         # Among equal scores, top_k returns the first keys. The query's own key or window may be among them.
-        return self.relevance.rank + max(1, self._mask.widest_window)
+        return self.relevance.rank + max(1, self._ordering.mask.widest_window)
 
     def _sort_inputs(self, arrangements: tuple[Arrangement, ...]) -> Arranged:
         """Copy the inputs in the order of the ``arrangements``, if there are any."""
@@ -363,24 +420,24 @@ class PointPass(FirstPass):
             return Arranged((), None)
         orders = [arrangement.order for arrangement in arrangements]
         order = self._sorting.run(orders, self.outputs)
-        if self._mask.has_windows:
-            windows = np.array([self._mask.window(head) for head in self.queries.heads], np.int32)
+        if self._ordering.mask.has_windows:
+            windows = np.array([self._ordering.mask.window(head) for head in self.queries.heads], np.int32)
             order = replace(order, hidden_windows=windows.reshape(*self.queries.points.shape[:2], 2))
         return Arranged(arrangements, order)
 
-    def _room_for_mask(self, arranged: Arranged) -> int:
+    def _room_for_mask(self, settings: Settings) -> int:
         """Return the bytes that any sorted inputs leave to the mask."""
-        sorted_bytes = 0 if arranged.order is None else self._sorting.held_bytes
+        sorted_bytes = self._sorting.held_bytes if settings.sorts else 0
         return self._sorting.room_bytes - sorted_bytes
 
     @property
     def _run_bytes(self) -> int:
         return TRANSPOSED_RUN_BYTES if self.keys_are_rows else RUN_BYTES
 
-    def _max_runs(self, arranged: Arranged, settings: Settings) -> int:
+    def _max_runs(self, settings: Settings) -> int:
         """Return how many runs fit the budget: beside the tree, and later as a mask."""
         bytes_beside_tree = self._sorting.peak_room_bytes - self._search_bytes(settings)
-        mask_bytes = self._room_for_mask(arranged)
+        mask_bytes = self._room_for_mask(settings)
         if settings.sorts and self._sorting.disk_bytes:
             mask_bytes //= ROOM_PARTS_WITH_DISK
         return min(bytes_beside_tree // FOUND_RUN_BYTES, mask_bytes // self._run_bytes)
@@ -397,11 +454,12 @@ class PointPass(FirstPass):
 
     def _runs(self, arranged: Arranged, settings: Settings, max_runs: int) -> tuple[np.ndarray, ...] | None:
         """Return the runs of each query head; None if they are more than ``max_runs``."""
+        segments = self._ordering.segments if settings.sorts else None
         return NearKeySearch(
-            queries=self.queries,
-            keys=self.keys,
-            mask=self._mask,
-            score=self._score,
+            queries=self._bounded(self.queries, settings),
+            keys=self._bounded(self.keys, settings),
+            mask=self._ordering.mask,
+            score=self._score if segments is None or segments.score is None else segments.score,
             factors=self._factors,
             rank=self.relevance.rank,
             gap_of=self._gap,
@@ -414,7 +472,11 @@ class PointPass(FirstPass):
     @property
     def _run_keys(self) -> float:
         """The overhead of a run, as the number of keys that take as long."""
-        return RUN_FLOPS / pair_flops(self._score, len(self._factors), self._value_dim)
+        return RUN_FLOPS / self._pair_flops
+
+    @property
+    def _pair_flops(self) -> int:
+        return pair_flops(self._score, len(self._factors), self._value_dim)
 
     def _overhead(self, verdict: Verdict) -> float:
         assert verdict.findings is not None
@@ -431,7 +493,7 @@ class PointPass(FirstPass):
         if arranged.order is not None:
             of_queries = arranged.arrangements[0]
             of_keys = arranged.arrangements[-1]  # the same, if q is k
-            visible = sorted_intervals(of_queries, of_keys, self._mask.leaves_one_out)
+            visible = sorted_intervals(of_queries, of_keys, self._ordering.segments, self._ordering.mask.leaves_one_out)
         live = near_mask(runs, visible, self.queries.points.shape[1])
         if not self._is_usable(live):
             return None
@@ -443,11 +505,16 @@ class PointPass(FirstPass):
         if arranged.order is None:  # in stored order, the caller's conditions still apply
             return replace(verdict, live=self.visibility.within(live), held_bytes=mask_bytes)
 
-        spare_bytes = self._room_for_mask(arranged) - mask_bytes
+        spare_bytes = self._room_for_mask(settings) - mask_bytes
         order = replace(arranged.order, spare_bytes=spare_bytes)
+        conditions: list[Node] = []
         if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read
-            live = Condition(FIRST_ARRAY, live)
-            visible = Condition(FIRST_ARRAY, visible)
+            conditions.append(FIRST_ARRAY)
+        if self._ordering.segments is not None and self._ordering.segments.are_inverse:
+            conditions.append(other_segments(self._ordering.segments, of_queries, of_keys))
+        if conditions:
+            live = Condition(joined_by("and", conditions), live)
+            visible = Condition(live.node, visible)
         return replace(
             verdict, live=live, visible=visible, order=order, held_bytes=self._sorting.held_bytes + mask_bytes,
             points_checksum=_points_checksum(order),

@@ -99,7 +99,8 @@ class Side:
     """The inputs along the queries, or along the keys, read as ``dtype``. The first of them is q or k.
 
     If the side ``has_ordinary_values``, no visible token is special in "v", which is therefore not read for flags.
-    The ``tables`` of the score know the side as ``axis``, which is "query" or "key".
+    If it ``allows_nan_values``, a NaN in "v" makes no token special. The ``tables`` of the score know the side as
+    ``axis``, which is "query" or "key".
     """
 
     sources: Mapping[str, TokenSource]
@@ -107,6 +108,7 @@ class Side:
     has_ordinary_values: bool = False
     tables: TokenTables | None = None
     axis: str = ""
+    allows_nan_values: bool = False
 
     @property
     def classes(self) -> Classes | None:
@@ -181,6 +183,9 @@ class Side:
 
     def _flags(self, source: TokenSource, vectors: np.ndarray, norms: np.ndarray) -> np.ndarray:
         """Return the flags of ``vectors`` of one input, whose squared ``norms`` are given."""
+        if self.allows_nan_values and identity(source) == identity(self.sources["v"]):
+            has_nan = np.isnan(norms)
+            norms[has_nan] = np.nansum(np.square(vectors[has_nan]), axis=-1)
         is_special = ~(norms < np.finfo(self.dtype).max / 16)
         flags = is_special.astype(np.uint8)  # IS_SPECIAL is 1
         if not is_special.any():

@@ -9,14 +9,16 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.expressions.formula import SQUARE, evaluate
+from ..scoring.expressions.tree import variables_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource
 from ..system.arithmetic import ceil_div
-from .arrangement import CELL
 from .decay import DistanceRounding, decay_of
 from .first_pass import SAMPLE_POINTS
 from .reading import MIN_SLICE_BYTES, Head, Resources, Side, each_block, key_head_of, read_block
+from .spatial_order import CELL
+from .tiers import MAX_DIM
 from .visibility import Visibility
 
 # This many queries are compared with all keys. They are few, because a call pays for them even if it stays dense.
@@ -41,7 +43,7 @@ class Sample:
     The boxes of a search overstate the distance of the nearest key. The sample assumes that they do so by ``looseness``
     times the spacing of the keys, or times that distance itself if it is smaller. The caller chooses this factor: the
     larger it is, the less likely a search seems to pay. If the sample ``is_cautious``, it counts only keys that
-    are far beyond the reach of a query.
+    are far beyond the reach of a query. A sample ``by_scores`` does not ask whether bounds can prove what it finds.
     """
 
     queries: Side
@@ -53,6 +55,7 @@ class Sample:
     looseness: float
     is_cautious: bool
     resources: Resources
+    by_scores: bool = False
 
     @np.errstate(all="ignore")
     def far_share(self, head: Head, *, in_stored_order: bool) -> float:
@@ -150,12 +153,12 @@ class Sample:
             return 0.0
         squares = np.where(np.isfinite(pairs.squares), pairs.squares, np.nan)
         _, head_number = head
-        if self.keys.tables is None:
+        if not self.by_scores and not variables_of(self.score.node) & {"query", "key"}:
             rounding = DistanceRounding.of(len(self.factors), self.keys.dtype)
             decay = decay_of(self.score, head_number, float(np.nanmax(squares)), rounding)
             is_far = squares > margin**2 * decay.reach(self._thresholds(decay.floor_at(nearest)))
-        else:  # their bounds would take longer than a small call, so the scores stand in for them
-            tokens = {"head": self.score.first_head, "query": pairs.queries[:, None], "key": pairs.keys}
+        else:  # the bounds of tables would take longer than a small call, so the scores stand in for them
+            tokens = {"head": self.score.first_head + head_number, "query": pairs.queries[:, None], "key": pairs.keys}
             floors, _ = evaluate(self.score.node, {SQUARE: nearest, **tokens}, {})
             scores, _ = evaluate(self.score.node, {SQUARE: squares / margin**2, **tokens}, {})
             is_far = (scores < self._thresholds(floors)) & (squares >= 0)
@@ -188,6 +191,17 @@ class Sample:
             differences = (queries[some.slice, None] - keys) * self.factors
             squares[some.slice] = np.einsum("qkd,qkd->qk", differences, differences)
         return squares
+
+
+@np.errstate(all="ignore")
+def neighbour_square(keys: Side, rank: int) -> float:
+    """Estimate the squared distance of a key from its ``rank``-th neighbour, to a few orders of magnitude."""
+    places = np.unique(np.arange(SAMPLE_POINTS) * keys.tokens // SAMPLE_POINTS)
+    points = _points_at(keys, (0, 0), places).astype(np.float64)
+    squares = np.array([np.square(points - point).sum(axis=1) for point in points])
+    nearest = np.fmin.reduce(np.where(squares > 0, squares, np.inf))
+    filled_dim = min(points.shape[1], MAX_DIM)
+    return _median(nearest) * (len(places) * rank / keys.tokens) ** (2 / filled_dim)
 
 
 def _median(numbers: np.ndarray) -> float:

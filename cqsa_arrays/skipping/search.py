@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -47,7 +48,7 @@ class _Leaves(NamedTuple):
     ``rows``, ``points`` (D, n) and ``floors`` have an entry for each query. The floor of a query that is not ordinary
     is +inf. No key could raise one of the ``good_floors`` by much. ``boxes`` (2 D, leaves) bound the ordinary queries
     of each leaf, and ``widest`` is their highest class, if they have any. A leaf that ``has_special`` queries needs all
-    keys.
+    keys. No query of a leaf sees the keys of its entry of ``hidden_segments``, or that is -1.
     """
 
     rows: np.ndarray
@@ -58,6 +59,7 @@ class _Leaves(NamedTuple):
     boxes: np.ndarray
     widest: np.ndarray | None
     has_special: np.ndarray
+    hidden_segments: np.ndarray | None
 
     @property
     def sizes(self) -> np.ndarray:
@@ -70,7 +72,8 @@ class HeadSearch:
 
     Leaves begin at the multiples of ``leaf`` and at the ``borders``. A leaf with more than ``costly_keys`` keys is
     searched again, more closely. A run takes as long as ``run_keys`` more keys. If the problem ``is_square``, query i
-    is key i, and ``sees_own`` says whether the intervals of the mask show that pair.
+    is key i, and ``sees_own`` says whether the intervals of the mask show that pair. ``own_floors`` may bound that
+    pair's score for some rows more closely than their classes do.
 
     Until ``_runs_of`` returns them, runs name their leaf by its index in ``_Leaves``, not by its first row.
     """
@@ -86,6 +89,7 @@ class HeadSearch:
     sees_own: bool
     factors: np.ndarray
     resources: Resources
+    own_floors: Callable[[np.ndarray], np.ndarray] | None = None
 
     @property
     def _tree(self) -> Tree:
@@ -170,7 +174,11 @@ class HeadSearch:
         widest = None
         if self.queries.classes is not None:
             widest = np.maximum.reduceat(np.where(is_ordinary, self.queries.classes[rows.slice], 0), starts)
-        return _Leaves(numbers, coordinates, floors, good_floors, starts, boxes, widest, has_special)
+        hidden_segments = self.floors.hidden_segments(numbers)
+        if hidden_segments is not None:
+            first = np.minimum.reduceat(hidden_segments, starts)
+            hidden_segments = np.where(first == np.maximum.reduceat(hidden_segments, starts), first, -1)
+        return _Leaves(numbers, coordinates, floors, good_floors, starts, boxes, widest, has_special, hidden_segments)
 
     def _good_floors(self, rows: np.ndarray) -> np.ndarray:
         """Return floors a little below the best score of each row with a typical key and the heaviest weight."""
@@ -185,6 +193,8 @@ class HeadSearch:
         keys = rows & Range(0, self._tree.tokens)
         own = np.arange(keys.start, keys.stop)
         floors[: len(keys)] = self.floors.decay_of(own, classes_at(self.floors.key_classes, own)).floor_at(np.zeros(1))
+        if self.own_floors is not None:
+            floors[: len(keys)] = np.fmax(floors[: len(keys)], self.own_floors(own))
         if self.floors.weights is not None:
             floors[: len(keys)] += widened(self.floors.weights[keys.slice], -1, self._rounding.dtype)
         return np.fmax(floors, -np.inf)  # NaN becomes -inf
@@ -233,7 +243,11 @@ class HeadSearch:
             decay_of_pairs = decay.between(classes_at(leaves.widest, owners), classes_at(level.widest, nodes))
             return decay_of_pairs.is_below(gaps, scores)
 
-        return is_far
+        def is_far_or_hidden(level: Level, owners: np.ndarray, nodes: np.ndarray) -> np.ndarray:
+            assert leaves.hidden_segments is not None
+            return is_far(level, owners, nodes) | level.lie_within(nodes, leaves.hidden_segments.take(owners))
+
+        return is_far if leaves.hidden_segments is None else is_far_or_hidden
 
     def _test_of_rows(self, leaves: _Leaves) -> IsFar:
         """Return a closer test: a node is also far if it is beyond the reach of each single query of a leaf.
@@ -313,7 +327,8 @@ class HeadSearch:
         for some in self.resources.slices(len(strays), 4 * BEAM_NODES * max(8, self.factors.nbytes)):
             chosen = strays[some.slice]
             points = leaves.points[:, chosen]
-            nodes = self._tree.best_nodes(points, level, BEAM_NODES, self._merit)
+            segments = self.floors.hidden_segments(leaves.rows[chosen])
+            nodes = self._tree.best_nodes(points, level, BEAM_NODES, self._merit, segments)
             floors = self.floors.in_nodes(leaves.rows[chosen], points, level, nodes)
             leaves.floors[chosen] = np.fmax(leaves.floors[chosen], floors)
         improved = large[self._reaches(leaves)[rows].max(axis=1) < reaches.max(axis=1)]
@@ -344,7 +359,9 @@ class HeadSearch:
         dim = len(self.factors)
         level = self._tree.level_of(self.floors.rank)
         centres = (leaves.boxes[:dim, chosen] - leaves.boxes[dim:, chosen]) / 2
-        nodes = self._tree.best_nodes(centres, level, BEAM_NODES, self._merit).repeat(leaves.sizes[chosen], axis=0)
+        segments = None if leaves.hidden_segments is None else leaves.hidden_segments[chosen]
+        nodes = self._tree.best_nodes(centres, level, BEAM_NODES, self._merit, segments)
+        nodes = nodes.repeat(leaves.sizes[chosen], axis=0)
         rows = np.flatnonzero(np.isin(np.arange(len(leaves.starts)), chosen).repeat(leaves.sizes))
         floors = self.floors.in_nodes(leaves.rows[rows], leaves.points[:, rows], level, nodes)
         leaves.floors[rows] = np.fmax(leaves.floors[rows], floors)

@@ -14,16 +14,20 @@ from ..storage import Layout, TokenSource, describe_argument
 from ..storage.sources.inputs import MASKS, Inputs
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
+from .arrangement import GROUPS, slot_count
 from .order import Order, Scores
 from .permutation import PLACE_BYTES, PlacedRows, permuted, scatter
 from .reading import Resources, Side, each_block, identity, read_heads, stored_together
 from .scratch import ScratchFile, ScratchSource
+from .segments import ID_BYTES, Segments
 from .token_tables import with_tokens
 from .visibility import Visibility
 
 MAX_TOKENS = 2**31 - 1
 # The memory for each query that must be left for the mask. With less, thousands of queries would share their keys.
 MIN_MASK_BYTES = 1
+# The memory of each sorted id that kernels compare: its table, their copies, and the arrays from which these are made.
+COMPARED_ID_BYTES = 32
 
 
 class _Copy(NamedTuple):
@@ -56,11 +60,19 @@ class Sorting:
     peak_room_bytes: int
     resources: Resources
     scratch: str | None
+    segments: Segments | None
 
     @property
     def is_square(self) -> bool:
         """Whether the queries are the keys, and share their order."""
+        if self.segments is not None and not self.segments.allow_one_order:
+            return False
         return identity(self.queries.points) == identity(self.keys.points)
+
+    @property
+    def heads_share_order(self) -> bool:
+        """Whether several heads need one order, because they share the tables of the score."""
+        return self.keys.tables is not None and len(self.queries.heads) > 1
 
     @property
     def sides(self) -> tuple[Side, ...]:
@@ -69,7 +81,9 @@ class Sorting:
 
     @property
     def needs_booleans(self) -> bool:
-        """Whether heads that share keys may see different ones. Otherwise the order alone separates the hidden keys."""
+        """Whether heads that share an order may see different keys. If not, it alone separates the hidden ones."""
+        if self.heads_share_order:
+            return self.visibility.differs_by("head") or self.visibility.differs_by("batch")
         return self.queries.points.shape[1] > self.keys.points.shape[1] and self.visibility.differs_by("head")
 
     @lazy_attribute
@@ -82,7 +96,17 @@ class Sorting:
 
     @property
     def order_bytes(self) -> int:
-        return sum(4 * math.prod(side.points.shape[:3]) for side in self.sides)
+        size_bytes = 0 if self.segments is None else 8 * GROUPS * slot_count(self.segments)
+        return sum(len(side.heads) * (4 * side.tokens + size_bytes) for side in self.sides)
+
+    @property
+    def _segment_bytes(self) -> int:
+        if self.segments is None:
+            return 0
+        size_bytes = ID_BYTES * (self.segments.queries.size + self.segments.keys.size)
+        if self.segments.are_inverse:
+            size_bytes += COMPARED_ID_BYTES * len(self.queries.heads) * (self.queries.tokens + self.keys.tokens)
+        return size_bytes
 
     def _held_bytes(self, *, spills: bool) -> int:
         bytes_per_key = 0
@@ -93,7 +117,7 @@ class Sorting:
         bias_and_mask_bytes = bytes_per_key * len(self.queries.heads) * self.keys.tokens
         copy_bytes = sum(copy.size_bytes for copy in self._copies if copy.is_points or not spills)
         table_bytes = 0 if self.keys.tables is None else self.keys.tables.table_bytes
-        return self.order_bytes + bias_and_mask_bytes + copy_bytes + table_bytes
+        return self.order_bytes + bias_and_mask_bytes + copy_bytes + table_bytes + self._segment_bytes
 
     def _peak_bytes(self, *, spills: bool) -> int:
         """Return the most memory in use while the tokens are arranged and the inputs are copied."""
@@ -101,7 +125,7 @@ class Sorting:
         # Arranging takes an int64 for each token of one head. Copying takes an int32 in each head that is read at once.
         heads_at_once = max(min(copy.source.cell[1], copy.source.shape[1]) for copy in self._copies)
         index_bytes = max(8, 4 * heads_at_once) * tokens
-        arranging_bytes = self.order_bytes + max(self.order_bytes, tokens * self.keys.point_bytes)
+        arranging_bytes = self.order_bytes + max(self.order_bytes, tokens * self.keys.point_bytes) + self._segment_bytes
         return max(self._held_bytes(spills=spills), arranging_bytes) + index_bytes + self.visibility.size_bytes
 
     @property
@@ -152,7 +176,7 @@ class Sorting:
         return Order(Inputs(**sources), query_order, key_order, outputs, self.resources, self.scratch, scores=scores)
 
     def _scores(self, query_order: np.ndarray, key_order: np.ndarray) -> Scores | None:
-        """Return the score in both orders, if it has tables of the tokens. There is then only one head."""
+        """Return the score in both orders, if it has tables of the tokens. All heads then share one order."""
         if self.keys.tables is None:
             return None
         asked = self.keys.tables.score

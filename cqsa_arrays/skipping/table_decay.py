@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -28,6 +30,10 @@ class Classes(NamedTuple):
         """The number of classes that are not special."""
         return int(self.reaches.searchsorted(np.inf))
 
+    @property
+    def special_share(self) -> float:
+        return np.count_nonzero(self.of_tokens >= self.ordinary_count) / len(self.of_tokens)
+
     def are_special(self, tokens: Range) -> np.ndarray:
         return self.of_tokens[tokens.slice] >= self.ordinary_count
 
@@ -37,12 +43,14 @@ class TableDecay(Decay):
     """Bounds between the classes ``queries`` and ``keys``, which broadcast with the arguments of the methods.
 
     ``floors``, ``running_floors`` and ``ceilings`` have a row for each piece, and a column for each pair of classes.
-    Entry n of ``reaches`` is the reach if only the first n pieces can attain a score.
+    ``floors_of_wider_keys`` returns running floors that also hold for all higher ordinary classes of keys; only
+    ``top_k`` needs them. Entry n of ``reaches`` is the reach if only the first n pieces can attain a score.
     """
 
     piece_of_step: np.ndarray
     floors: np.ndarray
     running_floors: np.ndarray
+    floors_of_wider_keys: Callable[[], np.ndarray]
     best_floors: np.ndarray
     ceilings: np.ndarray
     reaches: np.ndarray
@@ -68,10 +76,12 @@ class TableDecay(Decay):
         np.maximum.accumulate(ceilings, axis=2, out=ceilings)
         best_floors = floors.max(axis=0)
         ordinary_ceiling = ceilings[0, : queries.ordinary_count, : keys.ordinary_count].max(initial=-np.inf)
+        running_floors = np.minimum.accumulate(floors)
         return cls(
             piece_of_step=piece_of_step,
             floors=floors,
-            running_floors=np.minimum.accumulate(floors),
+            running_floors=running_floors,
+            floors_of_wider_keys=cache(partial(_lowest_of_wider_keys, running_floors, keys)),
             best_floors=best_floors,
             ceilings=ceilings.reshape(len(ceilings), -1),
             reaches=np.concatenate([[-1], pieces.starts[1 : len(ceilings)], [np.inf]]),
@@ -110,6 +120,9 @@ class TableDecay(Decay):
     def floor_within(self, squares: np.ndarray) -> np.ndarray:
         return self._at(self.running_floors, self._pieces_of(squares))
 
+    def floor_within_from(self, squares: np.ndarray) -> np.ndarray:
+        return self._at(self.floors_of_wider_keys(), self._pieces_of(squares))
+
     def ceiling_from(self, squares: np.ndarray) -> np.ndarray:
         """Return upper bounds on the scores at these and all larger squared distances, also for lower classes."""
         return self._at(self.ceilings, np.minimum(self._pieces_of(squares), len(self.ceilings) - 1))
@@ -129,3 +142,10 @@ class TableDecay(Decay):
             tried = np.minimum(counts + (1 << bit), pieces)
             counts = np.where(self._at(self.ceilings, tried - 1) < scores, counts, tried)
         return self.reaches.take(counts)
+
+
+def _lowest_of_wider_keys(floors: np.ndarray, keys: Classes) -> np.ndarray:
+    lowest = floors.reshape(len(floors), -1, len(keys.reaches)).copy()
+    widest_first = lowest[:, :, : keys.ordinary_count][:, :, ::-1]
+    np.minimum.accumulate(widest_first, axis=2, out=widest_first)
+    return lowest.reshape(floors.shape)

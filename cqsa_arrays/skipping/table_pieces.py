@@ -24,6 +24,8 @@ _EXPONENT_BIAS = 1023
 # A bound *bends* at an edge if its jump there differs by more than this from the one before. A power of the distance
 # has equal jumps from the smallest numbers to the largest, and would use up the splits.
 MAX_STRAIGHT_CHANGE = 1.0
+# Fine pieces reach this far to both sides of a focus: 1,000 times the distance.
+FOCUS_STEPS = 20 * OCTAVE_STEPS
 
 
 class _Split(NamedTuple):
@@ -70,8 +72,13 @@ def _square_at(steps: np.ndarray) -> np.ndarray:
 
 
 @np.errstate(all="ignore")
-def pieces_of(node: Node, variables: dict[str, Enclosure], pairs: int, rounding: DistanceRounding) -> Pieces:
-    """Bound a formula at all distances. Its other ``variables`` have an element for each of the ``pairs`` of bins."""
+def pieces_of(
+    node: Node, variables: dict[str, Enclosure], pairs: int, rounding: DistanceRounding, focus: float | None = None
+) -> Pieces:
+    """Bound a formula at all distances. Its other ``variables`` have an element for each of the ``pairs`` of bins.
+
+    The pieces are fine where the scores fall, or else around the squared distance ``focus``.
+    """
     info = np.finfo(rounding.dtype)
     first = (info.minexp + _EXPONENT_BIAS) * OCTAVE_STEPS
     last = (info.maxexp + _EXPONENT_BIAS) * OCTAVE_STEPS
@@ -91,24 +98,33 @@ def pieces_of(node: Node, variables: dict[str, Enclosure], pairs: int, rounding:
     pieces = Pieces(edges, np.empty((len(edges) - 1, pairs)), np.empty((len(edges) - 1, pairs)))
     bound(pieces, np.arange(len(edges) - 1))
     for split in _SPLITS:
-        steep = _steep_pieces(pieces, split)
-        inner_edges = pieces.edges[steep, None] + np.arange(1, split.parts) * (split.steps // split.parts)
+        is_chosen = _are_steep(pieces, split) if focus is None else _are_around(pieces, focus)
+        chosen = np.flatnonzero(is_chosen & (np.diff(pieces.edges) == split.steps))[: split.most]
+        inner_edges = pieces.edges[chosen, None] + np.arange(1, split.parts) * (split.steps // split.parts)
         edges = np.sort(np.append(pieces.edges, inner_edges))
         parents = pieces.edges.searchsorted(edges[:-1], "right") - 1
         pieces = Pieces(edges, pieces.floors[parents], pieces.ceilings[parents])
-        bound(pieces, np.flatnonzero(np.isin(parents, steep)))
+        bound(pieces, np.flatnonzero(np.isin(parents, chosen)))
     return pieces
 
 
-def _steep_pieces(pieces: Pieces, split: _Split) -> np.ndarray:
-    """Return the pieces to ``split``: those on both sides of an edge at which a bound that still matters bends."""
+def _are_around(pieces: Pieces, square: float) -> np.ndarray:
+    step = steps_of(np.array(square))
+    return (pieces.edges[1:] > step - FOCUS_STEPS) & (pieces.edges[:-1] < step + FOCUS_STEPS)
+
+
+def _are_steep(pieces: Pieces, split: _Split) -> np.ndarray:
+    """Return which pieces lie beside an edge at which a bound that still matters bends."""
     bends = _bends(pieces.floors) | _bends(pieces.ceilings)
     # A ceiling is infinite where a formula overflows, long after it has fallen.
     highest = np.where(pieces.ceilings < np.inf, pieces.ceilings, pieces.floors)
     matters = highest > pieces.floors.max(axis=0) - split.depth
+    # Before it has fallen, a ceiling is infinite where the bounds cannot rule out NaN. Narrower pieces can.
+    is_past_peak = np.arange(len(highest))[:, None] >= pieces.floors.argmax(axis=0)
+    has_fallen = np.logical_or.accumulate(is_past_peak & ~matters & (pieces.ceilings < np.inf))
+    matters |= (pieces.ceilings == np.inf) & is_past_peak & ~has_fallen & has_fallen[-1]
     is_steep_edge = (bends & matters[:-1]).any(axis=1)
-    is_steep = np.append(is_steep_edge, False) | np.append(False, is_steep_edge)
-    return np.flatnonzero(is_steep & (np.diff(pieces.edges) == split.steps))[: split.most]
+    return np.append(is_steep_edge, False) | np.append(False, is_steep_edge)
 
 
 def _bends(bounds: np.ndarray) -> np.ndarray:

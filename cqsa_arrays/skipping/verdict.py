@@ -13,9 +13,12 @@ from .order import Order
 
 WINDOW, STORED, SORTED = "window", "stored", "sorted"
 # Raise this whenever the same parameters give another mask, because unfinished jobs must keep their masks.
-VERSION = 3
+VERSION = 4
 # From this version on, a job stores all that its mask is made of: its windows, or the findings of its search.
 FIRST_STORED_VERSION = 2
+# From these versions on, the gaps depend on the values, and points are sorted by their segments.
+FIRST_VERSION_WITH_VALUES = 3
+FIRST_VERSION_WITH_SEGMENTS = 4
 
 
 class Relevance(NamedTuple):

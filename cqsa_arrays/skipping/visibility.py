@@ -13,8 +13,9 @@ from ..scoring.expressions.tree import Node, nodes_of, substituted, variables_of
 from ..scoring.masking import tables
 from ..scoring.masking.algebra import is_listed
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition, grid_of, intervals_of, parts_of
+from ..scoring.masking.condition import Condition, grid_of, intervals_of, joined_by, parts_of
 from ..scoring.masking.intervals import PiecewiseMask, Window
+from ..scoring.masking.segment_ids import Segments, segments_of_tree
 from ..scoring.masking.visible import resolved
 from ..scoring.ranges import Range
 from ..storage import HostSource, TokenSource, unconverted
@@ -52,11 +53,39 @@ class Shown(NamedTuple):
         return shown if self.flags is None else shown & self.flags[tokens.slice]
 
 
+class ComparedIds(NamedTuple):
+    """A condition that shows the pairs whose ``ids`` are equal, or the others if they ``are_inverse``.
+
+    The inverse also shows the pairs outside of any ``outline``, and only those if it has no ids.
+    """
+
+    ids: Segments | None
+    are_inverse: bool = False
+    outline: Mask | None = None
+
+    @classmethod
+    def of(cls, node: Node, lengths: Mapping[str, int]) -> ComparedIds | None:
+        """Return None for any other condition."""
+        if "head" in variables_of(node):
+            return None
+        match node:
+            case ("not", hidden):
+                outlines = parts_of("and", hidden)
+                ids = segments_of_tree(outlines[-1])
+                if ids is not None:
+                    outlines.pop()
+                outline = resolved(Condition(joined_by("and", outlines)), lengths) if outlines else None
+                return None if isinstance(outline, Condition) else cls(ids, True, outline)
+        ids = segments_of_tree(node)
+        return None if ids is None else cls(ids)
+
+
 @dataclass(frozen=True)
 class Visibility:
     """A pair is visible if it lies in the ``intervals``, and its key and its query fulfil their conditions.
 
-    ``mask`` is the caller's, with the ``arrays``. The ``bias`` has one number for each key.
+    ``mask`` is the caller's, with the ``arrays``. The ``bias`` has one number for each key. If there are
+    ``compared_ids``, they hide pairs too, and only points that are sorted by their segments can skip.
     """
 
     mask: Mask
@@ -67,17 +96,18 @@ class Visibility:
     bias: TokenSource | None
     lengths: Mapping[str, int]
     dtype: str
+    compared_ids: ComparedIds | None = None
 
     @classmethod
     def of(cls, mask: Mask, inputs: Inputs, dtype: str) -> Visibility:
         """Take ``mask`` apart. Nothing is read. Raises NoSkipping if it or the bias can single out any pair."""
         if inputs.bias is not None and "query" in _axes_of(inputs.bias):
-            raise NoSkipping("the bias array differs from query to query, so it can raise any score")
-        if grid_of(mask) is not None:
-            raise NoSkipping("a window in a grid already shows only near keys")
-        intervals = intervals_of(mask)
+            remedy = "Pass a bias with one number for each key, if that will do"
+            raise NoSkipping("the bias array differs from query to query, so it can raise any score", remedy)
+        intervals = _listed_intervals(mask)
         key_conditions = []
         query_conditions = []
+        compared_ids = None
         parts = parts_of("and", mask.node) if isinstance(mask, Condition) else []
         for part in parts:
             arrays = [inputs.masks[number] for _, number in nodes_of(part, "array")]
@@ -87,14 +117,16 @@ class Visibility:
                 key_conditions.append(part)
             elif "key" not in axes:
                 query_conditions.append(part)
-            else:  # a condition on both must be expressible as intervals
-                if not arrays:
-                    intervals &= resolved(Condition(part), inputs.lengths)
-                # ``resolved`` leaves a condition if it finds no exact intervals.
-                if arrays or isinstance(intervals, Condition):
-                    raise NoSkipping("the mask selects single pairs, so it can hide the nearest keys of any query")
-        if not is_listed(intervals):  # their tables are not known
-            raise NoSkipping("the mask is of a class of your own")
+            elif arrays:
+                raise single_pairs()
+            else:  # a condition on both must be expressible as intervals, or as segments
+                narrowed = intervals & resolved(Condition(part), inputs.lengths)
+                if not isinstance(narrowed, Condition):  # which it is if ``resolved`` finds no exact intervals
+                    intervals = narrowed
+                elif compared_ids is None and (found := ComparedIds.of(part, inputs.lengths)):
+                    compared_ids = found
+                else:
+                    raise single_pairs()
         return cls(
             mask=mask,
             intervals=intervals,
@@ -104,7 +136,14 @@ class Visibility:
             bias=inputs.bias,
             lengths=inputs.lengths,
             dtype=dtype,
+            compared_ids=compared_ids,
         )
+
+    @classmethod
+    def of_intervals(cls, mask: Mask, lengths: Mapping[str, int], dtype: str) -> Visibility:
+        """Return the visibility of the intervals of ``mask`` alone. Raises NoSkipping."""
+        intervals = _listed_intervals(mask)
+        return cls(intervals, intervals, (), (), (), None, lengths, dtype)
 
     @property
     def has_weights(self) -> bool:
@@ -219,6 +258,20 @@ class Visibility:
 
     def pairs(self, intervals: Mask) -> int:
         return intervals.pairs(Range(0, self.lengths["query"]), Range(0, self.lengths["key"]))
+
+
+def _listed_intervals(mask: Mask) -> Mask:
+    if grid_of(mask) is not None:
+        raise NoSkipping("a window in a grid already shows only near keys")
+    if not is_listed(intervals_of(mask)):  # their tables are not known
+        raise NoSkipping("the mask is of a class of your own")
+    return intervals_of(mask)
+
+
+def single_pairs() -> NoSkipping:
+    """Return the reason of a mask that can hide any pair."""
+    remedy = "Use a mask of the keys, of segments, or of a few ranges of keys"
+    return NoSkipping("the mask selects single pairs, so it can hide the nearest keys of any query", remedy)
 
 
 def _length(runs: np.ndarray) -> int:

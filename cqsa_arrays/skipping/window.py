@@ -79,13 +79,16 @@ class WindowPass(FirstPass):
         keys = _Keys(self.visibility.intervals, spans=np.array(self.relevance.rank), spreads=np.zeros(()))
         batch, heads, _, _ = self.queries.points.shape
         norms = np.zeros((batch, heads, 1))
-        if not self._with_equal_values._pays(keys, norms):
+        if not self.with_equal_values._pays(keys, norms):
             raise NoSkipping("the bias falls too slowly, or not on both sides, for a window that saves time")
 
-    def _check_sample(self) -> None:
+    def seems_sparse(self) -> bool:
         query_norms, key_norms = self._norms(SAMPLE_POINTS)
         norms = np.nan_to_num(_product(query_norms, key_norms), posinf=0)  # special tokens widen only some windows
-        if not self._pays(self._keys, norms):
+        return self._pays(self._keys, norms)
+
+    def _check_sample(self) -> None:
+        if not self.seems_sparse():
             raise NoSkipping("by a sample of the norms of q and k, and by the keys' weights, the window is too wide")
 
     def describe(self) -> str:

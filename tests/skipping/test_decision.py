@@ -92,3 +92,14 @@ def test_fill_values_cost_a_formula_little(live_share, formula, dtype, fill):
     clean = live_share(cqsa.log_sum_exp, x, x, score=formula)
     for q, k in ((filled, x), (x, filled), (filled, filled)):
         assert live_share(cqsa.log_sum_exp, q, k, score=formula) < 2 * clean < 0.1
+
+
+@pytest.mark.parametrize("dim", [2, 3])
+@pytest.mark.parametrize(("dtype", "few"), [("f", 3000), ("d", 1500)])
+def test_many_points_skip_beside_a_few(live_share, dim, dtype, few):
+    rng = np.random.default_rng(dim)
+    many = rng.random((150_000, dim), dtype)
+    stations = rng.random((few, dim), dtype)
+    assert live_share(cqsa.log_sum_exp, many, stations, score=cqsa.gaussian(0.002)) < 0.25
+    assert live_share(cqsa.log_sum_exp, many, stations[: few // 3], score=cqsa.gaussian(0.002)) is None
+    assert live_share(cqsa.log_sum_exp, many, stations, score=cqsa.gaussian(0.1)) is None

@@ -89,7 +89,7 @@ def test_drawn_calls_leave_out_only_negligible_pairs(last_verdict, monkeypatch, 
             if seed % 4 == 2:  # floors from boxes, as on a GPU
                 patch.setattr(points.PointPass, "_can_afford_probes", False)
             if seed % 8 == 3:  # the stored order
-                patch.setattr(points, "MAX_TOKENS", 0)
+                patch.setattr("cqsa_arrays.skipping.ordering.MAX_TOKENS", 0)
             last_verdict.clear()
             sums = cqsa.log_sum_exp(q, k, **keywords)
         eps = np.finfo(q.dtype).eps
@@ -229,7 +229,8 @@ X = np.zeros((20_000, 2), "f")
     ("x", "score", "reason"),
     [
         (X, lambda squared_distance, key: -squared_distance / H[key], "may skip"),
-        (np.stack([X, X]), lambda squared_distance, key: -squared_distance / H[key], "only for a single head"),
+        (np.stack([X, X]), lambda squared_distance, key: -squared_distance / H[key], "may skip"),
+        (np.stack([X, X]), lambda squared_distance, key, head: head - squared_distance / H[key], "both the head and"),
         (X, lambda squared_distance, key: OTHER[key] - squared_distance / H[key], "several tables of the key"),
         (X, lambda squared_distance, key: key - squared_distance / H[key], "index has no bound"),
     ],
@@ -238,14 +239,95 @@ def test_the_plan_says_whether_a_table_allows_skipping(x, score, reason):
     assert reason in str(cqsa.plan(x, x, x, score=score))
 
 
-def test_top_k_computes_every_pair_and_says_why(verdicts, caplog):
+@pytest.mark.parametrize("side", SIDES)
+@pytest.mark.parametrize("name", ["gaussian", "wendland", "ring", "peaked"])
+def test_top_k_finds_the_same_neighbours(verdicts, monkeypatch, name, side):
+    for seed in range(8):
+        rng = np.random.default_rng([seed, len(name)])
+        q, k, keywords, scores = drawn_call([seed, 2, len(name), SIDES.index(side)], RADIUS_FORMULAS[name], side)
+        if np.isnan(k).any():
+            continue
+        count = rng.choice([1, 2, 7])
+        if seed % 4 == 1:
+            keywords["mask"] &= cqsa.causal()
+        elif seed % 4 == 3:
+            keywords["mask"] &= ~cqsa.window(9, 9)
+        with monkeypatch.context() as patch:
+            if seed % 3 == 0:  # floors from boxes
+                patch.setattr(points.PointPass, "_can_afford_probes", False)
+            best, indices = cqsa.top_k(q, k, count, **keywords)
+        np.testing.assert_equal((best, indices), tuple(cqsa.top_k(q, k, count, **keywords, options=ALL_PAIRS)))
+        if seed % 2 == 0 and q.dtype == np.float64 and not np.isnan(scores).any():
+            np.testing.assert_allclose(best, -np.sort(-scores)[:, :count], 1e-9, 1e-9)
+    assert sum(share < 0.6 for _, share in verdicts) >= 2
+
+
+@pytest.mark.parametrize("unit", [1e-6, 1, 1e6])
+def test_top_k_skips_whatever_the_size_of_its_scores(verdicts, unit):
     rng = np.random.default_rng(7)
-    x = rng.random((900, 2))
-    score = radius_score(GAUSSIAN, of_keys=rng.uniform(0.01, 0.1, len(x)))
-    with caplog.at_level("DEBUG", "cqsa_arrays"):
-        _, indices = cqsa.top_k(x, x, 3, score=score)
-    np.testing.assert_array_equal(indices, np.argsort(-dense_scores(score, x, x))[:, :3])
-    assert "top_k has no bound" in caplog.text
+    x = rng.random((8000, 2))
+    radii = unit * rng.uniform(0.5, 2, len(x))
+    cqsa.top_k(x, x, 5, score=radius_score(lambda s, h: -s / h**2, radii, radii))
+    assert skipped(verdicts, "sorted", share=0.06)
+
+
+def test_top_k_under_a_causal_mask_skips_along_a_walk(verdicts):
+    rng = np.random.default_rng(7)
+    x = rng.standard_normal((4000, 2)).cumsum(axis=0)
+    score = radius_score(GAUSSIAN, of_keys=rng.uniform(1, 2, len(x)))
+    _, indices = cqsa.top_k(x, x, 5, score=score, causal=True)
+    assert skipped(verdicts, "stored", share=0.5)
+    scores = np.where(np.tri(len(x), dtype=bool), dense_scores(score, x, x), -np.inf)
+    np.testing.assert_array_equal(indices[5:], np.argsort(-scores[5:])[:, :5])
+
+
+@pytest.mark.parametrize("side", SIDES)
+@pytest.mark.parametrize("shape", [(1, 3, 3), (2, 1, 1), (2, 4, 2)], ids=["heads", "batch", "grouped"])
+def test_heads_with_the_same_points_share_their_order(verdicts, side, shape):
+    rng = np.random.default_rng(13)
+    batch, heads, key_heads = shape
+    x = rng.random((1500, 2))
+    y = x if heads == key_heads else rng.random((1200, 2))
+    score = score_of(GAUSSIAN, side, rng.uniform(0.02, 0.06, len(x)), rng.uniform(0.02, 0.06, len(y)))
+    v = rng.uniform(1, 2, (batch, key_heads, len(y), 1))
+    v[rng.random(v.shape) < 0.3] = np.nan
+    of_heads = v.repeat(heads // key_heads, axis=1)
+    is_measured = np.isfinite(of_heads).swapaxes(2, 3) & (rng.random((batch, heads, 1, len(y))) < 0.9)
+    q, k = np.broadcast_to(x, (batch, heads, *x.shape)), np.broadcast_to(y, (batch, key_heads, *y.shape))
+    out = cqsa.attention(q, k, v, score=score, mask=is_measured)
+    assert skipped(verdicts, "sorted", share=0.3)
+    scores = np.where(is_measured, dense_scores(score, x, y), -np.inf)
+    weights = np.exp(scores - scores.max(axis=3, keepdims=True))
+    np.testing.assert_allclose(out, weights @ np.nan_to_num(of_heads) / weights.sum(axis=3, keepdims=True), 1e-10)
+
+
+@pytest.mark.parametrize("differing", ["points", "queries"])
+def test_heads_that_differ_keep_their_order(verdicts, differing):
+    rng = np.random.default_rng(14)
+    x = 0.002 * rng.standard_normal((2, 3000, 2)).cumsum(axis=1)
+    shown = np.ones((2, 3000, 1), bool)
+    if differing == "queries":
+        x[1] = x[0]
+        shown[0, ::3] = False
+    score = radius_score(GAUSSIAN, of_keys=rng.uniform(0.005, 0.01, 3000))
+    sums = cqsa.log_sum_exp(x, x, score=score, mask=shown)
+    assert skipped(verdicts, "stored")
+    expected = [np.log(np.exp(dense_scores(score, head, head)).sum(axis=1)) for head in x]
+    np.testing.assert_allclose(sums, np.where(shown[..., 0], expected, -np.inf), 1e-12)
+
+
+@pytest.mark.parametrize("mean", [lambda a, b: (a + b) / 2, np.maximum], ids=["mean", "larger"])
+def test_a_radius_of_zero_costs_only_its_own_pairs(verdicts, mean):
+    rng = np.random.default_rng(15)
+    x = rng.random((3000, 2))
+    h = cqsa.table(np.where(np.arange(3000) == 5, 0, rng.uniform(0.02, 0.04, 3000)))
+
+    def score(squared_distance, query, key):
+        return GAUSSIAN(squared_distance, mean(h[query], h[key]))
+
+    sums = cqsa.log_sum_exp(x, x, score=score)
+    assert skipped(verdicts, "sorted", share=0.1)
+    np.testing.assert_allclose(sums, np.log(np.exp(dense_scores(score, x, x)).sum(axis=1)), 1e-12)
 
 
 @pytest.mark.parametrize(("radius", "skips"), [(0.02, True), (20.0, False)])

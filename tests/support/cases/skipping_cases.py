@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import first_pass, near_keys, points, window
+from cqsa_arrays.skipping import first_pass, near_keys, points, segments, window
 
 CLOUDS = "uniform", "clusters", "outliers", "duplicates", "grid", "offset", "line", "scales", "skewed"
 
@@ -70,6 +70,8 @@ def verdicts(monkeypatch):
     monkeypatch.setattr(points, "MIN_FAR_SHARE", 0)
     monkeypatch.setattr(near_keys, "COSTLY_KEYS", 50)
     monkeypatch.setattr(points, "RUN_FLOPS", 0)
+    monkeypatch.setattr(points, "SEARCH_FLOPS", 0)
+    monkeypatch.setattr(segments, "MIN_SEARCHED_PAIRS", 2500)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
     monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
     seen, run = [], first_pass.FirstPass.run

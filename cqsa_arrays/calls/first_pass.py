@@ -1,0 +1,145 @@
+"""Describe the first pass of a call: the scan of its inputs that finds the pairs that cannot matter."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from ..planner import Budget
+from ..planner.groups import ROWS
+from ..planner.protocols import Compiled, Scored
+from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
+from ..skipping.decay import DistanceRounding
+from ..skipping.first_pass import FirstPass, pass_pairs, require_bounds
+from ..skipping.points import PointPass
+from ..skipping.reading import Side
+from ..skipping.sample import neighbour_square
+from ..skipping.segment_finder import SegmentFinder
+from ..skipping.token_tables import TokenTables
+from ..skipping.verdict import Relevance
+from ..skipping.visibility import Visibility
+from ..skipping.window import WindowPass
+from ..storage import TokenSource
+from ..storage.sources.inputs import PAIRS
+from . import arguments
+from .destinations import gpu_of_results
+from .request import Pass
+
+# Symmetric mode computes all pairs in the time that a sparse mask takes for this share of them.
+SYMMETRIC_BREAK_EVEN = 0.55
+
+
+def is_large(checked: Pass) -> bool:
+    """Whether the reduction can leave out pairs, and has enough of them for a first pass."""
+    if Scored.of(checked.request.reduction).relevance is None:
+        return False
+    shape = checked.inputs.q.shape
+    batch, heads, queries, _ = shape
+    keys = checked.inputs.k.shape[2]
+    dtype = arguments.compute_dtype(checked.inputs.q.dtype)
+    score = checked.attention.score
+    cost_in_pairs = pass_pairs(score, shape, keys, _value_dim(checked), dtype, on_gpu=bool(checked.gpus), passes=None)
+    return batch * heads * queries * keys * checked.request.state.expected_runs > cost_in_pairs
+
+
+def _value_dim(checked: Pass) -> int:
+    return checked.inputs.v.shape[3] if "v" in checked.inputs.named else 0
+
+
+def first_pass_of(checked: Pass) -> FirstPass:
+    """Return the first pass of a reduction that has a relevance. Raises NoSkipping if its scores have no bounds.
+
+    The relevance says which pairs matter to the results. Nothing is scanned until the caller runs the pass.
+    """
+    attention = checked.attention
+    require_bounds(attention)
+    dtype = arguments.compute_dtype(checked.inputs.q.dtype)
+    relevance = _relevance(checked)
+    focus = None
+    if relevance.bits is None:  # top_k
+        focus = partial(neighbour_square, Side({"k": checked.inputs.k}, dtype), relevance.rank)
+    tables = TokenTables.of(attention.score, DistanceRounding.of(checked.inputs.k.shape[3], dtype), focus)
+    return _pass_with(checked, Visibility.of(attention.mask, checked.inputs, dtype), tables)
+
+
+def first_pass_at_best(checked: Pass) -> FirstPass:
+    """Return the pass without the conditions, the bias array and the tables that may stop it, for samples only."""
+    require_bounds(checked.attention)
+    dtype = arguments.compute_dtype(checked.inputs.q.dtype)
+    return _pass_with(checked, Visibility.of_intervals(checked.attention.mask, checked.inputs.lengths, dtype), None)
+
+
+def _relevance(checked: Pass) -> Relevance:
+    relevance = Scored.of(checked.request.reduction).relevance
+    assert relevance is not None
+    return relevance
+
+
+def _pass_with(checked: Pass, visibility: Visibility, tables: TokenTables | None) -> FirstPass:
+    request = checked.request
+    reduction = request.reduction
+    attention = checked.attention
+    relevance = _relevance(checked)
+    dtype = visibility.dtype
+    queries = Side(_sources_along(checked, "q"), dtype, tables=tables, axis="query")
+    keys = Side(_sources_along(checked, "k"), dtype, tables=tables, axis="key")
+    is_along_keys = {}  # for each output, whether it has a row for each key, not for each query
+    for output in checked.outputs:
+        row_input, _ = reduction.labelled_like(output.name)
+        is_along_keys[output.name] = row_input in keys.sources
+    budget = arguments.resolve_budget(request.memory, request.options, request.out, checked.gpus)
+    threads = arguments.max_threads(request.options, checked.gpu)
+    room_bytes = _spare_host_bytes(checked, budget)
+    if tables is not None:
+        room_bytes -= tables.table_bytes + tables.size_bytes
+    on_gpu = bool(checked.gpus)
+    is_top_k = relevance.bits is None
+    may_sort = not (on_gpu and is_top_k)  # it breaks ties by the caller's indices only on the CPU
+    # With a bias by distance, the keys that matter lie in a window of tokens. Otherwise they are near points in space.
+    pass_class = PointPass if attention.bias is None else WindowPass
+    return pass_class(
+        attention,
+        relevance,
+        queries,
+        keys,
+        visibility,
+        SegmentFinder(visibility, attention.score),
+        is_along_keys,
+        room_bytes,
+        threads,
+        on_gpu,
+        may_sort,
+        budget.scratch,
+        keys_are_rows=reduction.axis_of("k") == ROWS,
+        break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
+        expected_runs=request.state.expected_runs,
+    )
+
+
+def _sources_along(checked: Pass, points: str) -> dict[str, TokenSource]:
+    """Return the input ``points`` ("q" or "k"), followed by the other inputs that lie along the same axis."""
+    reduction = checked.request.reduction
+    axis = reduction.axis_of(points)
+    sources = {points: checked.inputs[points]}
+    for name, source in checked.inputs.named.items():
+        if name not in PAIRS and reduction.axis_of(name) == axis:
+            sources[name] = source
+    return sources
+
+
+def _spare_host_bytes(checked: Pass, budget: Budget) -> int:
+    """Return the host's budget, less the memory of earlier results, open inputs and new outputs."""
+    request = checked.request
+    spare_bytes = (budget.host_bytes or budget.memory_bytes) - request.state.earlier_bytes
+    spare_bytes -= sum(source.held_bytes + source.touched_bytes for source in checked.inputs.named.values())
+    if request.out is None and gpu_of_results(checked) is None:
+        spare_bytes -= sum(output.size_bytes for output in checked.outputs)
+    return spare_bytes
+
+
+def _is_symmetric(checked: Pass) -> bool:
+    """Whether one weight would serve two pairs without skipping."""
+    if checked.gpus or checked.inputs.bias is not None:
+        return False
+    if SYMMETRIC not in Compiled.of(checked.request.reduction).cpu_kernels:
+        return False
+    return q_is_k(checked.inputs) and gains_by_symmetry(checked.attention, checked.inputs.q.shape, _value_dim(checked))

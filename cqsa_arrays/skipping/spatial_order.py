@@ -1,0 +1,90 @@
+"""Sorts points into the order of a k-d tree."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import numpy as np
+
+from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div, round_up
+from .reading import Resources
+
+# Points in a leaf of the tree. Its larger nodes are whole panels of the CPU kernel, and whole tiles of a GPU.
+CELL = 12
+# A node is split along the axis in which a sample of at most this many of its points is widest.
+SAMPLE_POINTS = 24
+
+
+def sort_in_space(
+    entries: np.ndarray,
+    points: np.ndarray,
+    groups: Sequence[Range],
+    factors: np.ndarray,
+    resources: Resources,
+    *,
+    counts_from_lowest: bool = True,
+) -> None:
+    """Sort each of the ``groups`` of ``entries`` in place. The entries are int64 indices of finite ``points``.
+
+    The order is that of a k-d tree whose nodes are the aligned ranges of ``CELL * 2**n`` places. During the work, an
+    entry is a sort key: a rounded coordinate in its high bits, and the token in its low bits. All keys are distinct,
+    so the order is the same on every machine. ``factors`` scale the axes, as they do in a distance.
+
+    Coordinates count from the end of a node that is nearest to 0, or from 0 within it, so that they keep their digits.
+    Jobs of 0.3.0 need ``counts_from_lowest``, with which a fill value such as -1e20 makes all others equal.
+    """
+    tokens, dim = points.shape
+    token_mask = (1 << tokens.bit_length()) - 1
+    slice_entries = resources.slice_bytes // 8  # an entry has 8 bytes
+
+    def sort_nodes(nodes: np.ndarray) -> None:
+        """Sort each row of ``nodes`` (n, size) along the axis in which a sample of its points is widest."""
+        stride = ceil_div(nodes.shape[1], SAMPLE_POINTS)
+        sample = points.take(nodes[:, ::stride].T & token_mask, axis=0)
+        low = sample.min(axis=0)
+        high = sample.max(axis=0)
+        axes = ((high - low) * factors).argmax(axis=1)[:, None]
+        origins = np.take_along_axis(low if counts_from_lowest else np.clip(0, low, high), axes, 1)
+        for some in Range(0, nodes.shape[1]).split(slice_entries):
+            members = nodes[:, some.slice] & token_mask
+            # The bits of each member's coordinate on its node's axis, counted from the node's origin.
+            bits = np.subtract(points.take(members * dim + axes), origins, dtype=np.float64).view(np.int64)
+            bits ^= (bits >> 63) & np.iinfo(np.int64).max  # negative floats then compare like integers
+            nodes[:, some.slice] = (bits & ~token_mask) | members
+        nodes.sort(axis=1)
+
+    def sort_levels(sizes: list[int], places: Range) -> None:
+        """Sort the nodes of each of the ``sizes`` within ``places``, and the incomplete nodes at both ends."""
+        for size in sizes:
+            aligned_start = min(round_up(places.start, size), places.stop)
+            aligned_stop = max(places.stop // size * size, aligned_start)
+            if aligned_stop > aligned_start:
+                sort_nodes(entries[aligned_start:aligned_stop].reshape(-1, size))
+            for incomplete in (Range(places.start, aligned_start), Range(aligned_stop, places.stop)):
+                if len(incomplete) > CELL:
+                    sort_nodes(entries[None, incomplete.slice])
+
+    sizes = _node_sizes(len(entries), dim)  # the node size of each remaining level, largest first
+    while sizes:
+        # Threads share the nodes of one level. Once a node fits a slice, its thread also sorts all levels below it.
+        fits_slice = sizes[0] * max(8, points[0].nbytes) <= resources.slice_bytes
+        levels = len(sizes) if fits_slice else 1
+        nodes = [node for group in groups if len(group) for node in group.split_at_multiples(sizes[0])]
+        resources.map(partial(sort_levels, sizes[:levels]), nodes)
+        del sizes[:levels]
+    entries &= token_mask
+
+
+def _node_sizes(tokens: int, dim: int) -> list[int]:
+    """Return the node sizes of the levels that are sorted, from the root down.
+
+    One sort splits its axis for several levels, if enough levels remain to split each other axis as often.
+    """
+    sizes = []
+    level = ((tokens - 1) // CELL).bit_length()
+    while level:
+        sizes.append(CELL << level)
+        level -= max(1, level // (dim + 1))
+    return sizes

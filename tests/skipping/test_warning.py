@@ -1,0 +1,147 @@
+"""A long call that could skip warns once, with the true cause and its remedy. Other calls do not."""
+
+import logging
+import re
+
+import numpy as np
+import pytest
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls import skipping_warning
+from cqsa_arrays.skipping import points
+
+TOKENS = 13_000
+RNG = np.random.default_rng(0)
+X = RNG.random((TOKENS, 2))
+V = RNG.uniform(1, 2, (TOKENS, 1))
+H, OTHER = (cqsa.table(RNG.uniform(0.01, 0.02, TOKENS)) for _ in range(2))
+ZEROS = cqsa.table(np.where(RNG.random(TOKENS) < 0.9, 0, 0.01))
+NARROW = cqsa.gaussian(0.001)
+WIDE = cqsa.gaussian(0.5)
+CAUSES = {
+    "zeros": "mixes zeros", "range": "magnitudes", "infinity": "infinit", "pairs": "selects single pairs",
+    "order": "the mask depends on it", "tables": "several tables", "heads": "differ in their points",
+    "bias": "bias array differs", "budget": "budget", "bounds": "cannot prove", "entries": "entries of its table",
+}  # fmt: skip
+
+
+class BeganError(Exception):
+    """Ends a call when it would begin to compute."""
+
+
+@pytest.fixture
+def causes_of(monkeypatch, caplog):
+    """Return a function that gives the causes which the warning of a call names. Every call is long."""
+
+    def began(*_):
+        raise BeganError
+
+    def causes(function, *arguments, **keywords):
+        caplog.clear()
+        with pytest.raises(BeganError):
+            function(*arguments, **keywords, device="cpu")
+        warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+        assert len(warnings) <= 1
+        named = {name for name, words in CAUSES.items() if words in "".join(warnings)}
+        assert bool(named) == bool(warnings)
+        return named
+
+    monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 0)
+    monkeypatch.setattr("cqsa_arrays.calls.run.make_ready", began)
+    monkeypatch.setattr("cqsa_arrays.calls.run.plan_whole", began)
+    return causes
+
+
+def with_first(value):
+    return np.vstack([[[value]], V[1:]])
+
+
+def two_tables(width):
+    return lambda squared_distance, key: OTHER[key] - squared_distance / (width * H[key]) ** 2
+
+
+def scattered_pairs(query, key):
+    return (query * 7 + key * key) % 3 > 0
+
+
+@pytest.mark.parametrize(
+    ("cause", "v", "keywords"),
+    [
+        ("zeros", with_first(0), {"score": cqsa.laplacian(0.001)}),
+        ("range", with_first(1e-250), {"score": cqsa.laplacian(0.001)}),
+        ("infinity", with_first(np.inf), {"score": NARROW}),
+        ("pairs", V, {"score": NARROW, "mask": scattered_pairs}),
+        ("order", V, {"score": NARROW, "causal": True}),
+        ("tables", V, {"score": two_tables(0.1)}),
+        ("bias", V, {"score": NARROW, "bias": np.broadcast_to(X[:, :1], (TOKENS, TOKENS))}),
+        ("bounds", V, {"score": lambda squared_distance: 1e9 * squared_distance - 1.001e9 * squared_distance}),
+        ("entries", V, {"score": lambda squared_distance, key: -50 * squared_distance / ZEROS[key] ** 2}),
+    ],
+)
+def test_the_warning_names_the_cause_and_no_other(causes_of, monkeypatch, cause, v, keywords):
+    monkeypatch.setattr("cqsa_arrays.skipping.first_pass.MIN_SAVED_FLOPS", 0)
+    assert causes_of(cqsa.attention, X, X, v, **keywords) == {cause}
+    assert not causes_of(cqsa.attention, X, X, v, **keywords, options=cqsa.Options(skip=False))
+    if cause != "entries":
+        wide = two_tables(100) if cause == "tables" else WIDE
+        assert not causes_of(cqsa.attention, X, X, v, **keywords | {"score": wide})
+
+
+def test_two_causes_share_one_warning(causes_of, monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.skipping.first_pass.MIN_SAVED_FLOPS", 0)
+    assert causes_of(cqsa.attention, X, X, with_first(0), score=cqsa.laplacian(0.001), causal=True) == {
+        "order",
+        "zeros",
+    }
+
+
+def test_heads_with_other_points_and_a_table(causes_of):
+    x = np.stack([X, X[::-1]])
+    assert causes_of(
+        cqsa.log_sum_exp, x, x, score=lambda squared_distance, key: -50 * squared_distance / H[key] ** 2
+    ) == {"heads"}
+
+
+def test_alibi(causes_of):
+    x = X.astype("f") / 10
+    assert causes_of(cqsa.attention, x, x, V.astype("f"), bias=cqsa.alibi([1.0]), mask=scattered_pairs) == {"pairs"}
+    assert causes_of(cqsa.attention, x, x, with_first(np.inf).astype("f"), bias=cqsa.alibi([1.0])) == {"infinity"}
+    assert causes_of(cqsa.attention, X, X, with_first(0), bias=cqsa.alibi([0.05])) == {"zeros"}
+    assert not causes_of(cqsa.attention, x, x, x, bias=cqsa.alibi([1e-6]), mask=scattered_pairs)
+
+
+def test_a_call_that_skips_or_is_short_gets_no_warning(causes_of, monkeypatch):
+    assert not causes_of(cqsa.attention, X, X, with_first(0), score=NARROW)
+    monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 10)
+    assert not causes_of(cqsa.attention, X, X, V, score=two_tables(0.1))
+
+
+@pytest.mark.parametrize("case", ["plain", "weights", "segments"])
+def test_the_budget_that_the_warning_names_is_enough(causes_of, monkeypatch, caplog, case):
+    x = np.random.default_rng(1).random((400_000, 3), "f")
+    keywords = {
+        "plain": {},
+        "weights": {"bias": x[:, 0].copy()},
+        "segments": {"mask": cqsa.segments(np.arange(len(x)) >> 17)},
+    }[case]
+    keywords |= {"score": cqsa.gaussian(0.002), "options": cqsa.Options(threads=1)}
+    assert causes_of(cqsa.log_sum_exp, x, x, **keywords, memory="10MiB") == {"budget"}
+    [memory] = re.findall(r"memory='(\d+MiB)'", caplog.text)
+    assert int(memory.removesuffix("MiB")) < 64
+
+    caplog.set_level("INFO", "cqsa_arrays")
+    assert not causes_of(cqsa.log_sum_exp, x, x, **keywords, memory=memory)
+    [percent] = re.findall(r"skipping leaves ([\d.]+)% of the pairs", caplog.text)
+    assert 0 < float(percent) < 2
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_all_passes_of_a_call_share_one_warning(verdicts, monkeypatch, caplog, tmp_path, durable):
+    monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 0)
+    monkeypatch.setattr(points, "MIN_FAR_SHARE", 0.5)
+    x = X[:900]
+    keywords = {"out": tmp_path / "out.h5", "options": cqsa.Options(durable=True)} if durable else {}
+    for _ in range(1 if durable else 2):
+        caplog.clear()
+        cqsa.attention_backward(x, x, x, x, score=NARROW, mask=scattered_pairs, **keywords)
+        assert caplog.text.count("could skip them") == 1
