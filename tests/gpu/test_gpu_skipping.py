@@ -16,12 +16,20 @@ X = cloud("uniform", np.random.default_rng(0), TOKENS, 2) * np.float32([1, 0.05]
 NARROW = {"score": cqsa.gaussian(0.003)}
 RADII = 0.04 * 4 ** -np.random.default_rng(1).random((2, TOKENS))
 ADAPTIVE = {"score": radius_score(RADIUS_FORMULAS["guarded"], *RADII)}
+FOLDS = np.random.default_rng(2).integers(3, size=TOKENS)
+LABELS = cqsa.table(FOLDS)
+HEADS = np.stack([X, X])
+GAPS = np.random.default_rng(3).random((2, 1, TOKENS)) < 0.7
 ALIBI = {"bias": cqsa.alibi([2.0]), "causal": True}
 LARGE_KEY = X * np.where(np.arange(TOKENS) == TOKENS - 90, 30, 1).astype("f")[:, None]
 
 
 def statistics(*arrays, **keywords):
     return cqsa.statistics(*arrays, **keywords).output()
+
+
+def same_label(squared_distance, query, key):
+    return np.where(LABELS[query] == LABELS[key], -squared_distance / 2e-5, -np.inf)
 
 
 CALLS = {
@@ -35,6 +43,12 @@ CALLS = {
     "radii, density": (cqsa.log_sum_exp, (X, X), ADAPTIVE | {"bias": X[:, 0].copy()}, "sorted", 1),
     "radii, column sums": (cqsa.column_sums, (X[::-1].copy(), X), ADAPTIVE, "sorted", 2),
     "radii, gradients": (cqsa.attention_backward, (X, X, X[::-1].copy(), X), ADAPTIVE, "sorted", 3),
+    "radii, heads": (cqsa.attention, (HEADS,) * 3, ADAPTIVE | {"mask": GAPS}, "sorted", 1),
+    "segments": (cqsa.attention, (X, X, X), NARROW | {"mask": cqsa.segments(FOLDS)}, "sorted", 1),
+    "other segments": (cqsa.attention, (X, X, X), NARROW | {"mask": ~cqsa.segments(np.sort(FOLDS))}, "sorted", 1),
+    "other segments, column sums": (cqsa.column_sums, (X, X), NARROW | {"mask": ~cqsa.segments(FOLDS)}, "sorted", 2),
+    "labels": (cqsa.log_sum_exp, (X, X), {"score": same_label}, "sorted", 1),
+    "neighbours, radii": (cqsa.top_k, (np.sort(X, axis=0),) * 2, ADAPTIVE | {"count": 3}, "stored", 1),
     "neighbours": (cqsa.top_k, (np.sort(X, axis=0),) * 2, NARROW | {"count": 3}, "stored", 1),
     "alibi": (cqsa.attention, (X, X, X), ALIBI, "window", 1),
     "alibi, a large key": (cqsa.attention, (10 * X, LARGE_KEY, X), ALIBI, "window", 1),

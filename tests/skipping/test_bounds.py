@@ -15,6 +15,7 @@ from cqsa_arrays.scoring.scores.score import Distance, DotProduct
 from cqsa_arrays.skipping import boxes, first_pass, near_keys, points, search, window
 from cqsa_arrays.skipping.earlier_verdicts import pass_for
 from cqsa_arrays.skipping.reading import Resources, Side
+from cqsa_arrays.skipping.segment_finder import SegmentFinder
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
 from cqsa_arrays.skipping.visibility import Visibility
 from cqsa_arrays.storage import describe_argument
@@ -41,7 +42,8 @@ def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, 
         q=queries.points, k=keys.points, bias=None if weights is None else describe_argument(weights, "bias").tokens()
     )
     visibility = Visibility.of(attention.mask, inputs, keys.dtype)
-    return kind(attention, relevance, queries, keys, visibility, {}, room_bytes, threads, False, may_sort)
+    finder = SegmentFinder(visibility, attention.score)
+    return kind(attention, relevance, queries, keys, visibility, finder, {}, room_bytes, threads, False, may_sort)
 
 
 def outside(width):

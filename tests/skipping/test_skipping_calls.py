@@ -130,7 +130,7 @@ def test_a_nan_in_the_gradient_of_one_query_reaches_all_keys(verdicts):
 
 def test_a_mask_keeps_the_stored_order_and_may_hide_the_nearest_keys(verdicts):
     walk = np.cumsum(VALUES - 0.4, axis=0) / 30
-    for mask in (cqsa.causal(), cqsa.causal(offset=-300), cqsa.segments(np.arange(3000) // 1400)):
+    for mask in (cqsa.causal(), cqsa.causal(offset=-300), cqsa.segments(np.arange(3000) // 1400) & cqsa.causal()):
         assert_same(cqsa.attention, walk, walk, VALUES, score=NARROW, mask=mask)
         assert_same(cqsa.top_k, walk, walk, 4, score=NARROW, mask=mask, tolerance=0)
         assert skipped(verdicts, "stored", 2)

@@ -66,7 +66,8 @@ def assert_lost_in_rounding(scores, live, v):
     rounding, threshold = (2.0**-54, 2.0**-960) if v.dtype == "float64" else (2.0**-25, 2.0**-100)
     rows = scores.max(axis=1) > -np.inf
     scores, live = scores[rows], live[rows]
-    assert live[(scores > -np.inf) & np.isnan(v).any(axis=1)].all()
+    is_visible = scores > -np.inf
+    np.testing.assert_array_equal((live & is_visible) @ np.isnan(v), is_visible @ np.isnan(v))  # the same are spoiled
     scores = scores - scores.max(axis=1, keepdims=True)
     is_above_threshold = np.exp(np.where(live, -np.inf, scores)).sum(axis=1) >= threshold
     scores, live = scores[is_above_threshold], live[is_above_threshold]
