@@ -13,6 +13,7 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import prepare
 from cqsa_arrays.operations.kernel_matrix.accuracy import Accuracy
+from cqsa_arrays.operations.kernel_matrix.term_products import TermProducts
 from cqsa_arrays.skipping.first_pass import FirstPass
 
 
@@ -99,6 +100,7 @@ def test_products_neither_search_nor_plan_again(searches, monkeypatch):
 
 def test_kernel_matrix_skips_less_of_a_row_than_the_rounding_of_its_largest_entry(monkeypatch):
     monkeypatch.setattr(Accuracy, "doubtful_rows", lambda *arguments: None)  # to see what the search leaves out
+    monkeypatch.setattr(TermProducts, "expects_doubts", lambda *arguments: False)
     rng = np.random.default_rng(1)
     x = rng.random((3000, 2))
     y = np.concatenate([rng.random((2000, 2)), 0.5 + 1e-3 * rng.standard_normal((1000, 2))])

@@ -7,7 +7,7 @@ the row's largest entry times the mean of ``abs(v)``. That matters only if all t
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,6 +30,13 @@ MAX_FADING = 2.0**20
 MAX_SQUARE = 2.0**64
 # The diagonal is computed in slices of this length.
 DIAGONAL_ENTRIES = 1 << 13
+
+
+class Doubts(NamedTuple):
+    """Flags for the ``rows`` and the ``columns`` of a product that have an element in doubt."""
+
+    rows: np.ndarray
+    columns: np.ndarray
 
 
 class Accuracy:
@@ -56,14 +63,14 @@ class Accuracy:
         return bool(has_doubts | ~np.isfinite(largest).all())
 
     @np.errstate(all="ignore")
-    def doubtful_rows(self, v: np.ndarray, product: np.ndarray) -> np.ndarray | None:
+    def doubtful_rows(self, v: np.ndarray, product: np.ndarray) -> Doubts | None:
         """Flag the rows of a ``product`` (N, C) that may lack terms; None if none do."""
         small = _largest_magnitudes(v) * SMALL_SHARE
         if not _are_below(v, small).any():  # the largest entry of each row has a large enough element
             return None
         limits = small * (self._ceiling if self._row_ceilings is None else self._row_ceilings)
         is_doubtful = self._are_small(v, product, limits)
-        return np.asarray(is_doubtful.any(axis=1)) if is_doubtful.any() else None
+        return Doubts(np.any(is_doubtful, axis=1), np.any(is_doubtful, axis=0)) if is_doubtful.any() else None
 
     def _are_small(self, v: Any, product: Any, limits: Any) -> Any:
         """Flag the elements of a ``product`` whose terms may all be below their ``limits``."""
@@ -73,16 +80,13 @@ class Accuracy:
         return is_small
 
     @np.errstate(all="ignore")
-    def confirmed_rows(
+    def unless_remote(
         self, v: np.ndarray, product: np.ndarray, multiply: Callable[[np.ndarray], np.ndarray]
-    ) -> np.ndarray | None:
-        """Like ``doubtful_rows``, but clear rows that are small only because they are remote, or their terms cancel."""
+    ) -> Doubts | None:
+        """Like ``doubtful_rows``, but clear the rows that are small only because they are far from all keys."""
         if self._row_ceilings is None:
             self._row_ceilings = np.minimum(multiply(np.ones((len(v), 1), v.dtype)), self._ceiling)
-        rows = self.doubtful_rows(v, product)
-        if rows is None or not (v < 0).any():
-            return rows
-        return self.doubtful_rows(v, multiply(np.abs(v)))
+        return self.doubtful_rows(v, product)
 
 
 def _smallest_diagonal_entry(score: Distance, count: int) -> float:

@@ -17,7 +17,7 @@ from ...calls.skipping import skipping, with_verdict
 from ...engine import make_ready
 from ...scoring.ranges import Range
 from ...scoring.scores.score import table_bytes
-from ...skipping.verdict import NORMALIZER, Relevance
+from ...skipping.verdict import NORMALIZER, Relevance, Verdict
 from ...storage import ArraySink, Layout, Output, TokenSource, copy_elements
 from ...storage.base.dtypes import block_rows
 from ...system.caches import clear_plan_caches
@@ -74,14 +74,16 @@ class _Planned(NamedTuple):
 class Multiplier:
     """Keeps the search of the points of a ``checked`` pass, and a plan for each number of columns that occurs.
 
-    The pass has the inputs q and k. The search is made if it pays within this many ``products``. Only one thread at a
-    time may multiply. Raises BudgetError or DeviceError.
+    The pass has the inputs q and k. The search is made if there is a ``relevance``, and if it pays within this many
+    ``products``. Only one thread at a time may multiply. Raises BudgetError or DeviceError.
     """
 
-    def __init__(self, checked: Pass, relevance: Relevance = NORMALIZER, products: int = EXPECTED_PRODUCTS) -> None:
+    def __init__(
+        self, checked: Pass, relevance: Relevance | None = NORMALIZER, products: int = EXPECTED_PRODUCTS
+    ) -> None:
         dtype = checked.rows.dtype
         # Plans need only the kind and the type of the result. Each product has an array of its own.
-        reduction = KernelProduct(relevance=relevance)
+        reduction = KernelProduct(relevance=relevance or NORMALIZER)
         request = replace(checked.request, reduction=reduction, out=np.empty((0, 1), dtype), dtype=None)
         expected_runs = max(request.state.expected_runs, products)
         self._checked = replace(checked, request=request.with_state(expected_runs=expected_runs))
@@ -92,9 +94,15 @@ class Multiplier:
         if self._table_bytes:
             weakref.finalize(self, clear_plan_caches)  # they would keep the tables after the matrix is gone
 
+        self._verdict: Verdict | None = None
+        self.gpus = checked.gpus
+        if relevance is not None:
+            self._search()
+
+    def _search(self) -> None:
         # The search reads values, but its result does not depend on them.
         job, columns = self._plan_all_pairs(1)
-        columns.array = np.broadcast_to(np.ones((), dtype), columns.shape[2:])
+        columns.array = np.broadcast_to(np.ones((), columns.dtype), columns.shape[2:])
         with skipping(job) as decided:
             self._verdict = decided.plan.problem.skipping
         self._planned[1] = self._plan(1)
@@ -102,9 +110,9 @@ class Multiplier:
         self.gpus = self._planned[1].job.gpus
 
     @property
-    def skips(self) -> bool:
-        """Whether its products leave out entries."""
-        return self._verdict is not None
+    def verdict(self) -> Verdict | None:
+        """What the search has found, if the products leave out entries."""
+        return self._verdict
 
     @property
     def held_bytes(self) -> int:

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import numpy as np
 
+from ...calls.request import Pass
 from ...scoring.ranges import Range
 from ...skipping.reading import each_block, read_block
 from ...skipping.scratch import ScratchFile, ScratchSource
+from ...skipping.token_tables import with_tokens
 from ...storage import HostSource, Layout, TokenSource
 from ...storage.base.dtypes import block_rows
+from ...storage.sources.inputs import Inputs
 from ...system.maps import allocate
 
+# The share of the host's budget for the copy of each set of points. A larger set is copied to a file.
+POINTS_SHARE = 1 / 16
 _ONLY_HEAD = (0, 0)
 
 
@@ -42,6 +48,22 @@ def copy_of(
     copy = ScratchSource(file, (1, 1, count, dim), np.dtype(dtype), name)
     copy.content_key = file  # by which a plan sees that q is k
     return copy
+
+
+def part_of(
+    checked: Pass, rows: np.ndarray, keys: np.ndarray, budget_bytes: int, held_bytes: int, scratch: str | None
+) -> Pass:
+    """Return the pass of the flagged ``rows`` and ``keys``, within what ``held_bytes`` leave of the budget."""
+    dtype = checked.rows.dtype.name
+    room_bytes = int((budget_bytes - held_bytes) * POINTS_SHARE)
+    q = copy_of(checked.inputs.q, dtype, "x", room_bytes, scratch, rows)
+    k = checked.inputs.k
+    if not keys.all():
+        k = copy_of(k, dtype, "y", room_bytes, scratch, keys)
+    request = checked.request.with_state(earlier_bytes=held_bytes + 2 * room_bytes)
+    score = with_tokens(checked.attention.score, np.flatnonzero(rows), np.flatnonzero(keys))
+    attention = replace(checked.attention, score=score)
+    return replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q, attention=attention)
 
 
 def _chosen_blocks(

@@ -6,6 +6,7 @@ import logging
 import math
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -21,7 +22,6 @@ from ...calls.request import Pass
 from ...calls.score_faults import nan_score_advice
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
-from ...skipping.token_tables import with_tokens
 from ...storage import converted
 from ...storage.sources.inputs import Inputs
 from ...system.cupy_internals import is_out_of_memory
@@ -30,14 +30,13 @@ from ...system.errors import BudgetError, CopyThreadError, DeviceError, DeviceMe
 from ...system.gpu_capture import is_capturing, refuse_in_capture
 from ...system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from ...system.wording import Choice
-from .accuracy import Accuracy, is_wide, relevance_for
+from .accuracy import Accuracy, Doubts, is_wide, relevance_for
 from .multiplier import Multiplier
-from .points import are_equal, copy_of
+from .points import POINTS_SHARE, are_equal, copy_of, part_of
+from .term_products import TermProducts
 from .vectors import Vectors
 
 logger = logging.getLogger("cqsa_arrays")
-# The share of the host's budget for the copy of each set of points. A larger set is copied to a file.
-POINTS_SHARE = 1 / 16
 # If more than this share of the rows is in doubt, one more product to check them is faster than computing them again.
 MAX_UNCHECKED_SHARE = 1 / 64
 MIB = 1 << 20
@@ -78,11 +77,15 @@ class Products:
         self.is_symmetric = x is y and checked.attention.transposed() == checked.attention
         # If more than one variant can occur, the two that were used last share the budget.
         self._max_multipliers = 1 if self.is_symmetric and dtype == "float64" else 2
+        # What the points leave of their shares keeps a search by terms for each.
+        point_bytes = sum(math.prod(points.shape) for points in (x, y)) * self.dtype.itemsize
+        self._kept_bytes = (2 * room_bytes - point_bytes) // self._max_multipliers
         self._multipliers: dict[_Variant, Multiplier] = {}
         # Only a formula can make entries infinite. They show in any product, so one of each variant is inspected.
         self._may_have_infinite_entries = checked.attention.score.formula is not None
         self._inspected: set[_Variant] = set()
         self._accuracies: dict[_Variant, Accuracy] = {}
+        self._term_products: dict[_Variant, TermProducts] = {}  # for the multipliers that have sorted on the CPU
         self._lock = threading.Lock()
         self._multiplier(_Variant(False, self.dtype))
 
@@ -130,8 +133,12 @@ class Products:
 
     def _accurate_product(self, variant: _Variant, multiplier: Multiplier, v: Any) -> Any:
         """Return the product, and compute those rows again whose skipped entries may matter for this ``v``."""
+        terms = self._term_products.get(variant)
+        if terms is not None and not is_cupy(v) and terms.expects_doubts(v):
+            all_rows = np.ones(self.shape[variant.is_transposed], bool)
+            return self._product_of_rows(variant, all_rows, v.astype(variant.dtype, copy=False))
         product = self._product(multiplier, v)
-        if not (multiplier.skips and product.size):
+        if multiplier.verdict is None or not product.size:
             return product
         if variant not in self._accuracies:
             self._accuracies[variant] = Accuracy(self._checked, variant.dtype)
@@ -142,13 +149,26 @@ class Products:
                     return product
         v = to_host(v).astype(variant.dtype, copy=False)
         host_product = to_host(product)
-        rows = accuracy.doubtful_rows(v, host_product)
-        if rows is not None and rows.mean() > MAX_UNCHECKED_SHARE:
-            rows = accuracy.confirmed_rows(v, host_product, partial(self._product_beside, multiplier, product))
-        if rows is None:
+        doubts = self._doubts(variant, v, host_product, partial(self._product_beside, multiplier, product))
+        if doubts is None:
             return product
-        host_product[rows] = self._product_of_rows(variant, rows, v)
+        host_product[np.ix_(*doubts)] = self._product_of_rows(variant, doubts.rows, v[:, doubts.columns])
         return host_product
+
+    def _doubts(
+        self, variant: _Variant, v: np.ndarray, product: np.ndarray, multiply: Callable[[np.ndarray], np.ndarray]
+    ) -> Doubts | None:
+        """Return what must be computed again. Further products clear rows, if that is faster than computing these."""
+        accuracy = self._accuracies[variant]
+        doubts = accuracy.doubtful_rows(v, product)
+        if doubts is not None and doubts.rows.mean() > MAX_UNCHECKED_SHARE:
+            doubts = accuracy.unless_remote(v, product, multiply)
+        if doubts is None or doubts.rows.mean() <= MAX_UNCHECKED_SHARE or not (v < 0).any():
+            return doubts
+        terms = self._term_products.get(variant)
+        if terms is not None and not terms.may_have_cancelled(v[:, doubts.columns], doubts.rows):
+            return doubts
+        return accuracy.doubtful_rows(v, multiply(np.abs(v)))  # the terms of the other rows have only cancelled
 
     def _product_beside(self, multiplier: Multiplier, earlier: Any, v: np.ndarray) -> np.ndarray:
         """Return a product that is computed where an ``earlier`` one was, so that a GPU keeps the points."""
@@ -158,21 +178,18 @@ class Products:
 
     def _product_of_rows(self, variant: _Variant, rows: np.ndarray, v: np.ndarray) -> np.ndarray:
         """Return the flagged ``rows`` of the product, without skipping any entry that matters for this ``v``."""
+        terms = self._term_products.get(variant)
+        product = None if terms is None else terms.multiply(v, rows)
+        if product is not None:
+            return product
         checked = self._pass_of(variant)
         held_bytes = checked.request.state.earlier_bytes + self._multipliers[variant].held_bytes
-        room_bytes = int((self._budget_bytes - held_bytes) * POINTS_SHARE)
-        q = copy_of(checked.inputs.q, variant.dtype.name, "x", room_bytes, self._scratch, rows)
-        k = checked.inputs.k
         keys = np.asarray(v.any(axis=1))
         if not keys.all():
-            k = copy_of(k, variant.dtype.name, "y", room_bytes, self._scratch, keys)
             v = v[keys]
-        request = checked.request.with_state(earlier_bytes=held_bytes + 2 * room_bytes)
-        score = with_tokens(checked.attention.score, np.flatnonzero(rows), np.flatnonzero(keys))
-        attention = replace(checked.attention, score=score)
-        checked = replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q, attention=attention)
+        checked = part_of(checked, rows, keys, self._budget_bytes, held_bytes, self._scratch)
         if checked.gpus and rows.mean() <= MAX_UNCHECKED_SHARE:  # so the GPU keeps the points for the next product
-            checked = replace(checked, request=replace(request, memory=None), gpus=(), device="cpu")
+            checked = replace(checked, request=replace(checked.request, memory=None), gpus=(), device="cpu")
         else:
             self._leave_gpus()
         return Multiplier(checked, relevance_for(v), products=1).multiply(v)
@@ -241,7 +258,13 @@ class Products:
             if len(self._multipliers) == self._max_multipliers:
                 least_recent = next(iter(self._multipliers))
                 del self._multipliers[least_recent]
+                self._term_products.pop(least_recent, None)
             multiplier = self._new_multiplier(variant)
+            verdict = multiplier.verdict
+            if verdict is not None and verdict.order is not None and not multiplier.gpus:
+                self._term_products[variant] = TermProducts(
+                    self._pass_of(variant), verdict, self._budget_bytes, self._kept_bytes, self._scratch
+                )
         self._multipliers[variant] = multiplier
         return multiplier
 
