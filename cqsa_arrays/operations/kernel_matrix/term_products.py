@@ -15,12 +15,12 @@ from ...skipping.points import RUN_BYTES
 from ...skipping.verdict import NORMALIZER, Verdict
 from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div
-from ...system.caches import clear_plan_caches
+from ...system.caches import clear_plan_caches, lazy_attribute
 from ...system.errors import BudgetError
 from .accuracy import SMALL_SHARE, relevance_for
 from .multiplier import Multiplier
 from .points import part_of
-from .term_search import TermSearch
+from .term_search import CELL, TermSearch
 
 # These numbers choose between ways that are all accurate, so a poor value only costs time.
 
@@ -30,11 +30,13 @@ SAMPLE_ELEMENTS = 128
 # Otherwise, this many leaves look at their near keys. One in several of the keys that a leaf sees can clear its rows.
 SAMPLE_LEAVES = 32
 KEYS_PER_NEAR_KEY = 8
-# The cost of the search for one column, in operations: once, for each leaf, and for each key.
-SEARCH_FLOPS = 4e7
-LEAF_FLOPS = 1.5e5
+# The cost of the search for one column, in operations: once, for each coordinate of a leaf, and for each key.
+SEARCH_FLOPS = 6e7
+LEAF_FLOPS = 8e4
 KEY_FLOPS = 1e3
-# Beside the usual product: the cost of a row with the mask of a vector, and that of a pair without any mask.
+# The cost of sorting and searching anew, for each coordinate of a point.
+TOKEN_FLOPS = 1.5e4
+# Beside the usual product: the gap that the looser mask of a vector amounts to, and the cost of a pair without a mask.
 MASK_COST = 1.2
 DENSE_COST = 0.7
 # The share of the free memory for the search, and that for its mask.
@@ -103,16 +105,20 @@ class TermProducts:
 
     def _sampled_doubts(self, v: np.ndarray) -> np.ndarray:
         """Flag the columns in which each of some leaves has only small elements around it, (leaves, C)."""
-        first_runs, _ = runs_of(self._usual_runs[0])  # the nearest of each leaf
-        chosen = np.linspace(0, len(first_runs) - 1, SAMPLE_LEAVES).astype(np.intp)
-        middles = self._usual_runs[1:, first_runs[chosen]].sum(axis=0) // 2
-        reach = min(ceil_div(self._usual_pairs, len(self._rows) * KEYS_PER_NEAR_KEY * 2), SAMPLE_ELEMENTS)
-        keys = self._keys.take(np.arange(-reach, reach)[:, None] + middles, mode="clip")
-        peaks = _sizes(v[keys]).max(axis=0)
+        peaks = _sizes(v.take(self._near_keys, axis=0)).max(axis=0)
         is_small = peaks <= peaks.max(axis=0) * SMALL_SHARE
         for column in np.flatnonzero(is_small.all(axis=0)):  # the sample has met only zeros
             is_small[:, column] = v[:, column].any()
         return np.asarray(is_small)
+
+    @lazy_attribute
+    def _near_keys(self) -> np.ndarray:
+        """The caller's indices (keys, leaves) of the keys around each of some leaves."""
+        first_runs, _ = runs_of(self._usual_runs[0])  # the nearest of each leaf
+        chosen = np.linspace(0, len(first_runs) - 1, SAMPLE_LEAVES).astype(np.intp)
+        middles = self._usual_runs[1:, first_runs[chosen]].sum(axis=0) // 2
+        count = min(max(self._usual_pairs // len(self._rows) // KEYS_PER_NEAR_KEY, CELL), SAMPLE_ELEMENTS)
+        return self._keys.take(np.arange(count)[:, None] + middles - count // 2, mode="clip")
 
     def multiply(self, v: np.ndarray, rows: np.ndarray) -> np.ndarray | None:
         """Return the flagged ``rows`` of the product; None if a search by terms does not pay, or has no room."""
@@ -169,19 +175,19 @@ class TermProducts:
         """Estimate the costs of a ``share`` of the rows."""
         dim = self._checked.rows.shape[3]
         dtype = self._checked.rows.dtype.name
+        volume_power = min(dim / 2, 64)  # the near keys of a Gaussian grow with this power of the gap
         rows = int(share * len(self._rows))
-        search_flops = SEARCH_FLOPS + LEAF_FLOPS * rows / self._leaf + KEY_FLOPS * len(v)
+        search_flops = SEARCH_FLOPS + LEAF_FLOPS * dim * rows / self._leaf + KEY_FLOPS * len(v)
         keys = int(np.count_nonzero(v.any(axis=1)))
-        mask_cost = MASK_COST * (1 + keys / len(v)) / 2  # a row among zeros needs about half as many keys
+        mask_cost = MASK_COST**volume_power * (1 + keys / len(v)) / 2  # a row among zeros needs about half as many keys
         by_terms = search_flops * v.shape[1] + share * mask_cost * self._usual_flops(v)
 
-        pairs = DENSE_COST * rows * keys
-        first_pass = pass_pairs(self._checked.attention.score, (1, 1, rows, dim), keys, v.shape[1], on_gpu=False)
-        if pairs > first_pass:
+        by_range = DENSE_COST * rows * keys * self._pair_flops(v)
+        if rows * keys > pass_pairs(self._checked.attention.score, (1, 1, rows, dim), keys, v.shape[1], on_gpu=False):
             widening = relevance_for(v.astype(dtype)).score_gap(dtype, len(v)) / NORMALIZER.score_gap(dtype, len(v))
-            wider_pairs = share * self._usual_pairs * widening ** min(dim / 2, 64)  # as for a Gaussian
-            pairs = min(pairs, first_pass + wider_pairs)
-        return _Costs(by_terms, pairs * self._pair_flops(v))
+            wider_flops = share * self._usual_flops(v) * widening**volume_power
+            by_range = min(by_range, TOKEN_FLOPS * dim * (rows + keys) + wider_flops)
+        return _Costs(by_terms, by_range)
 
 
 def _sizes(elements: np.ndarray) -> np.ndarray:

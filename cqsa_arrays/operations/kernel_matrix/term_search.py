@@ -144,7 +144,7 @@ class TermSearch:
         special = np.flatnonzero(leaves.has_special)
         runs = np.hstack([runs, [special, 0 * special, np.full_like(special, tree.tokens)]])
         runs[0] = numbers[runs[0]]
-        return runs
+        return _joined(runs, tree.tokens)
 
     def _leaves(self, numbers: np.ndarray) -> _Leaves:
         queries = self._queries
