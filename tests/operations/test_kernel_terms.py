@@ -25,7 +25,7 @@ VECTORS = {
     "scalings": (lambda along, span: np.exp(span * (along - 0.5)), 1.5),
     "both signs": (lambda along, span: NOISE * np.exp(-span * abs(along - 0.5)), 1.5),
     "two labels": (lambda along, span: np.stack([along < 0.5, along >= 0.5], axis=1), 1.8),
-    "beside noise": (lambda along, span: np.stack([NOISE, along > 0.8, NOISE[::-1]], axis=1), 2.2),
+    "beside noise": (lambda along, span: np.stack([NOISE, along > 0.8, NOISE[::-1]], axis=1), 1.6),
 }
 
 
@@ -73,7 +73,8 @@ def pairs_of(work, pairs):
 
 @pytest.mark.parametrize("case", VECTORS)
 @pytest.mark.parametrize(("dtype", "span", "y"), [("f8", 200, X), ("f4", 40, Y)], ids=["symmetric", "float32 K.T"])
-def test_an_uneven_vector_takes_about_as_many_pairs_as_noise(case, dtype, span, y, pairs):
+def test_an_uneven_vector_takes_about_as_many_pairs_as_noise(case, dtype, span, y, pairs, monkeypatch):
+    monkeypatch.setattr(term_products, "SEARCH_FLOPS", 0)  # as for a large matrix, where it does not count
     matrix = cqsa.kernel_matrix(X.astype(dtype), y.astype(dtype), score=cqsa.gaussian(WIDTH), device="cpu").T
     vector, limit = VECTORS[case]
     v = vector(X[:, 0], span).astype(dtype)

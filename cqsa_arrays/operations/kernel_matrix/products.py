@@ -77,7 +77,7 @@ class Products:
         self.is_symmetric = x is y and checked.attention.transposed() == checked.attention
         # If more than one variant can occur, the two that were used last share the budget.
         self._max_multipliers = 1 if self.is_symmetric and dtype == "float64" else 2
-        # What the points leave of their shares keeps a search by terms for each.
+        # Between products, each search by terms may keep part of what the points leave of their shares.
         point_bytes = sum(math.prod(points.shape) for points in (x, y)) * self.dtype.itemsize
         self._kept_bytes = (2 * room_bytes - point_bytes) // self._max_multipliers
         self._multipliers: dict[_Variant, Multiplier] = {}

@@ -36,6 +36,8 @@ LEAF_FLOPS = 8e4
 KEY_FLOPS = 1e3
 # The cost of sorting and searching anew, for each coordinate of a point.
 TOKEN_FLOPS = 1.5e4
+# That is done only if it pays, which is likely if all pairs take as long as this many first passes.
+SURE_PASSES = 3
 # Beside the usual product: the gap that the looser mask of a vector amounts to, and the cost of a pair without a mask.
 MASK_COST = 1.2
 DENSE_COST = 0.7
@@ -183,7 +185,8 @@ class TermProducts:
         by_terms = search_flops * v.shape[1] + share * mask_cost * self._usual_flops(v)
 
         by_range = DENSE_COST * rows * keys * self._pair_flops(v)
-        if rows * keys > pass_pairs(self._checked.attention.score, (1, 1, rows, dim), keys, v.shape[1], on_gpu=False):
+        first_pass = pass_pairs(self._checked.attention.score, (1, 1, rows, dim), keys, v.shape[1], on_gpu=False)
+        if rows * keys > SURE_PASSES * first_pass:
             widening = relevance_for(v.astype(dtype)).score_gap(dtype, len(v)) / NORMALIZER.score_gap(dtype, len(v))
             wider_flops = share * self._usual_flops(v) * widening**volume_power
             by_range = min(by_range, TOKEN_FLOPS * dim * (rows + keys) + wider_flops)
