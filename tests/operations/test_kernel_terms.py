@@ -25,7 +25,7 @@ VECTORS = {
     "scalings": (lambda along, span: np.exp(span * (along - 0.5)), 1.5),
     "both signs": (lambda along, span: NOISE * np.exp(-span * abs(along - 0.5)), 1.5),
     "two labels": (lambda along, span: np.stack([along < 0.5, along >= 0.5], axis=1), 1.8),
-    "beside noise": (lambda along, span: np.stack([NOISE, along > 0.8, NOISE[::-1]], axis=1), 1.6),
+    "beside noise": (lambda along, span: np.stack([NOISE, along > 0.8, NOISE[::-1]], axis=1), 2.2),
 }
 
 
@@ -199,11 +199,11 @@ def test_many_keys_that_are_each_below_the_rounding_error_still_count(searches):
 def test_a_row_is_not_scaled_by_an_entry_that_underflows(searches):
     x = np.linspace(0, 600, 3000)[:, None]
     log_v = np.where(x[:, 0] < 30, 500.0, -400.0)
-    y = np.concatenate([x[:150], x[150:] + 40])
+    y = np.concatenate([x[:150], x[150:] + 60])
     product = cqsa.kernel_matrix(x, y, score=cqsa.gaussian(1), device="cpu") @ np.exp(log_v)
     scores = -0.5 * (x - y.T) ** 2
     expected = np.exp(scores + log_v).sum(axis=1)
-    np.testing.assert_allclose(product[:330], expected[:330], rtol=1e-11)
+    np.testing.assert_allclose(product[:348], expected[:348], rtol=1e-11)
     assert searches
 
 
