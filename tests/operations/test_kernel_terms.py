@@ -198,12 +198,12 @@ def test_many_keys_that_are_each_below_the_rounding_error_still_count(searches):
 @pytest.mark.usefixtures("small_calls_search")
 def test_a_row_is_not_scaled_by_an_entry_that_underflows(searches):
     x = np.linspace(0, 600, 3000)[:, None]
-    log_v = np.where(x[:, 0] < 30, 500.0, -400.0)
-    y = np.concatenate([x[:150], x[150:] + 60])
+    log_v = np.where(np.arange(3000) < 144, 500.0, -400.0)
+    y = np.concatenate([x[:144], x[144:] + 60])  # no node of the search has keys of both parts
     product = cqsa.kernel_matrix(x, y, score=cqsa.gaussian(1), device="cpu") @ np.exp(log_v)
     scores = -0.5 * (x - y.T) ** 2
     expected = np.exp(scores + log_v).sum(axis=1)
-    np.testing.assert_allclose(product[:348], expected[:348], rtol=1e-11)
+    np.testing.assert_allclose(product[:342], expected[:342], rtol=1e-11)
     assert searches
 
 
