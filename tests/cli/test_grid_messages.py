@@ -124,7 +124,7 @@ def test_info_gives_no_advice_for_a_grid_mapping(printed):
     [(GRID[:4], None), (["--window", "3,3"], "computed every pair that the mask shows"), ([], "computed all pairs")],
 )
 def test_only_a_job_without_a_mask_has_computed_all_pairs(printed, monkeypatch, mask, expected):
-    monkeypatch.setattr(skipping, "_is_large", lambda job: True)
+    monkeypatch.setattr(skipping, "is_large", lambda job: True)
     np.save("x.npy", np.random.default_rng(0).random((900, 8)))
     arrays = [word for name in "qkv" for word in (f"--{name}", "x.npy")]
     call = [*arrays, *mask, "--gaussian", "4", "--no-skip", "--device", "cpu", "--chunks", "7"]

@@ -220,4 +220,4 @@ def test_a_job_says_first_that_its_weights_leave_no_room_to_skip(monkeypatch, ca
     bias = cqsa.alibi([0.5]) + cqsa.open("in.h5:/weights") if has_weights else cqsa.alibi([0.5])
     with caplog.at_level(logging.WARNING), pytest.raises(ComputesAllPairs):
         cqsa.attention(x, x, x, bias=bias, memory="16MiB", device="cpu", out="out.h5", options=QUIET)
-    assert ("every pair is computed" in caplog.text) == has_weights
+    assert ("A larger budget would do" in caplog.text) == has_weights
