@@ -9,11 +9,13 @@ from typing import Any
 import numpy as np
 
 from .storage import DiskArray, OpenedFile, open_file, open_raw
+from .storage.base.kept_files import keeps_files
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
 
 @untraced
+@keeps_files
 def open(
     path: str | os.PathLike[str] | Sequence[str | os.PathLike[str]],
     *,

@@ -16,6 +16,7 @@ from .scoring.masking.condition import Condition
 from .storage import as_floats, describe_argument
 from .storage.arguments.meanings import is_stored, meaning_of, refuse_missing_entries
 from .storage.arguments.parameter_labels import kept_axes
+from .storage.base.kept_files import keeps_files
 from .storage.libraries.sliced import as_block
 from .system.errors import ArgumentError
 from .system.untraced import untraced
@@ -26,6 +27,7 @@ _MAX_GAP_SHARE = 1e-3
 
 
 @untraced
+@keeps_files
 def table(values: Any) -> Table:
     """Return a table of numbers that a score function or a `visible` condition can look up, as in ``slopes[head]``.
 

@@ -20,7 +20,8 @@ from ..engine.missing_rows import missing_queries
 from ..engine.nan_sink import NanNote, finish_arrays, watched_sink
 from ..planner import Plan
 from ..storage import ArraySink, OutputFile, Sink, check_target, dataset_in, describe_argument
-from ..storage.arguments.changes import ChangeWatch
+from ..storage.arguments.changes import ChangeWatch, releasing_idle_files
+from ..storage.base.kept_files import keeps_files
 from ..storage.base.output_names import PART_SUFFIX
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
 from ..storage.libraries.recomputation import watching_recomputation
@@ -65,6 +66,7 @@ logger = logging.getLogger("cqsa_arrays")
 
 
 @warns_of_lost_threads
+@keeps_files
 def run_call(request: Request) -> dict[str, Any]:
     """Run a call, and return its results by name. A small call like an earlier one skips the checks and the plan."""
     request, restore_batches = merged_batches(checked_request(request))
@@ -238,6 +240,7 @@ def _with_earlier_on_gpu(request: Request, jobs: list[Job], results: dict[str, A
     return results
 
 
+@keeps_files
 def plan_call(request: Request) -> tuple[Plan, ...]:
     """Return the plans of the passes that ``run_call`` would run."""
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
@@ -247,6 +250,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
 
 
 @warns_of_lost_threads
+@keeps_files
 def work_on(
     request: Request, share: Share, stop: Stop | None = None, *, explains_nan: bool = True
 ) -> tuple[Ended, Plan]:
@@ -464,7 +468,7 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
     progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan
     report = None
-    with closing(progress), closing(results):
+    with closing(progress), closing(results), releasing_idle_files(job.inputs):
         while report is None:
             try:
                 report = run_lanes(plan, job.inputs, results, progress)

@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 
 from ..storage import RawFile
+from ..storage.arguments.changes import releasing_idle_files
 from ..storage.writing import zarr_output
 from ..storage.writing.partfile import is_taken
 from ..system.disks import copy_file, remove_if_present, sync_directory
@@ -138,7 +139,7 @@ def _join_job(setup: Setup, stop: Stop) -> Ended:
         done_pairs = _done_pairs(opened)
         progress = setup.progress(done_pairs)
         progress_scope = nullcontext() if setup.share.has_siblings else closing(progress)  # siblings share the display
-        with opened.detecting_end(), progress_scope:
+        with opened.detecting_end(), progress_scope, releasing_idle_files(setup.inputs):
             ended = replace(claim_and_run_lanes(opened, progress), done_pairs=done_pairs)
         try:
             if setup.share.finishes and not ended.left:

@@ -13,6 +13,7 @@ from ..calls.request import Request
 from ..calls.resumable.control import returned
 from ..calls.run import plan_call, run_call
 from ..planner import Plan
+from ..storage.base.kept_files import keeps_files
 from ..system.untraced import untraced
 
 type Array = Any
@@ -54,6 +55,7 @@ def operation[**Arguments, Result](
         return described if isinstance(described, Call) else Call(described)
 
     @untraced
+    @keeps_files
     @wraps(describe)
     def run(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         call = call_of(*args, **kwargs)
@@ -61,6 +63,7 @@ def operation[**Arguments, Result](
         return call.result_of(outputs)
 
     @untraced
+    @keeps_files
     def plan(*args: Arguments.args, **kwargs: Arguments.kwargs) -> tuple[Plan, ...]:
         """Return the plan of each pass that the call with these arguments would run.
 

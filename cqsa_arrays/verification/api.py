@@ -36,6 +36,7 @@ from ..planner.sample import HeadChoice
 from ..scoring.attention import Attention
 from ..storage import DiskArray, Locking, dataset_in, describe
 from ..storage.base.dtypes import SUPPORTED
+from ..storage.base.kept_files import keeps_files
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.integrity import coordinate_hash
@@ -60,6 +61,7 @@ from .unfinished_replacement import note_unfinished_replacement
 
 @untraced
 @warns_of_lost_threads
+@keeps_files
 def verify(
     path: Any,
     *arguments: Any,

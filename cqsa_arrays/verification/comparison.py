@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, overload
 
+from ..storage.base.kept_files import keeps_files
 from ..system.lazy_loading import LazyModule
 from ..system.lost_threads import warns_of_lost_threads
 from ..system.untraced import untraced
@@ -31,6 +32,7 @@ def compare(out: Any, reference: str | os.PathLike[str], *, tolerance: Tolerance
 def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport: ...
 @untraced
 @warns_of_lost_threads
+@keeps_files
 def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> Report:
     """Compare two arrays, two results of an operation, or two output files.
 

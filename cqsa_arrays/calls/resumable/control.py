@@ -18,6 +18,7 @@ from ...durable.status import call_status
 from ...durable.workers.free_lanes import NO_WORK
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, Locking, describe, target_of
+from ...storage.base.kept_files import keeps_files
 from ...storage.base.output_names import PASSES_SUFFIX
 from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
@@ -67,6 +68,7 @@ def status(out: str | os.PathLike[str]) -> JobStatus:
 
 
 @untraced
+@keeps_files
 def resume(
     out: str | os.PathLike[str],
     *,
@@ -159,6 +161,7 @@ def resume(
 
 
 @untraced
+@keeps_files
 def run_lane(
     out: str | os.PathLike[str],
     lane: int | None = None,

@@ -23,6 +23,7 @@ from ...scoring.scores.score import Distance
 from ...storage import describe_argument
 from ...storage.arguments.changes import ChangeWatch
 from ...storage.arguments.pairing import Axis
+from ...storage.base.kept_files import keeps_files
 from ...storage.libraries.recomputation import watching_recomputation
 from ...system.errors import ArgumentError
 from ...system.lost_threads import warns_of_lost_threads
@@ -253,6 +254,7 @@ def kernel_matrix(
 
 
 @warns_of_lost_threads
+@keeps_files
 def matrix_of(request: Request) -> KernelMatrix:
     """Return the matrix of the points q and k. Without k, it is that of q with itself."""
     is_square = "k" not in request.arguments

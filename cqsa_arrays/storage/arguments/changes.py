@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Hashable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from typing import NamedTuple
 
 from ...system.disks import absolute_path
 from ...system.errors import StorageError
 from ...system.platforms import host
+from ..base.kept_files import keeping_only
 from ..integrity.byte_samples import own_bytes
 from ..integrity.content import sampled_hash
 from ..libraries.sliced import SlicedInput
@@ -26,7 +27,7 @@ from ..lookup.file_state import (
     state_of_open_file,
     with_part_samples,
 )
-from ..parts.sources import PartsInput
+from ..parts.sources import MAX_OPEN, PartsInput
 from ..sources.inputs import Inputs
 from ..sources.source import Source
 from ..sources.stored_array import VIRTUAL, StoredArray
@@ -164,6 +165,20 @@ def files_behind(source: Source) -> tuple[str, ...]:
         array = getattr(source, "array", None)
         paths = [absolute_path(path) for path in (*files_read_by(array), *files_mapped_by(array))]
     return tuple(dict.fromkeys(paths))
+
+
+def releasing_idle_files(inputs: Inputs) -> AbstractContextManager[None]:
+    """Let a call keep only the files that libraries hold open for ``inputs`` anyway, and unlock the rest."""
+    paths: list[str] = []
+    for converted in inputs.named.values():
+        source = converted.innermost
+        if isinstance(source, PartsInput):
+            parts = source.files.array.parts
+            if len(parts) <= MAX_OPEN:
+                paths += [part.path for part in parts if part.offset is None]
+        elif own_bytes(source) is None:
+            paths += files_behind(source)
+    return keeping_only(paths)
 
 
 def _may_be_open_for_writing(source: Source) -> bool:

@@ -14,6 +14,7 @@ import numpy as np
 
 from ...scoring.recipes import Recipe, keeps_labels
 from ...system.errors import ArgumentError, CqsaError
+from ..base.kept_files import keeps_files
 from ..coordinates.file_variables import file_variable
 from ..coordinates.stored_labels import StoredLabels, UnreadableLabelsError
 from ..kinds.labelled import MAX_LOADED_LABELS
@@ -116,6 +117,7 @@ def keeps_all_labels[**P, T](**settings: Any) -> Callable[[Callable[P, T]], Call
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         with_recipe = keeps_labels(**settings)(function)
 
+        @keeps_files
         @wraps(function)
         def build(*args: P.args, **kwargs: P.kwargs) -> T:
             if _UNLABELLED.issuperset(map(type, (*args, *kwargs.values()))):

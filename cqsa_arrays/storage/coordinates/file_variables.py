@@ -134,7 +134,8 @@ class _Hdf5Variable(FileVariable):
 
         self.array = dataset
         self._file = dataset.file if file is None else file
-        self.file = self._file.filename
+        # A call shares one handle, which may have been opened by a relative name.
+        self.file = self._file.filename if reopen is None else absolute_path(self._file.filename)
         self.path = decoded(path)
         self._reopen = reopen
 

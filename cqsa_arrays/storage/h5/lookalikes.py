@@ -11,6 +11,7 @@ import os
 from collections.abc import Hashable, Iterable
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import cache
 from typing import NamedTuple
 
 import h5py
@@ -22,6 +23,7 @@ from ..metadata.conventions import changes_meaning
 from ..metadata.dataset_storage import has_variable_length
 from ..sources.stored_array import StoredArray
 from .links import H5PY_ERRORS, decoded, encoded
+from .slabs import shared_handle
 
 
 class Outline(NamedTuple):
@@ -62,11 +64,16 @@ def lacks_attributes(path: str, names: Iterable[str], locking: bool | str | None
 
 
 def _opened(path: str, locking: bool | str | None) -> closing[h5f.FileID]:
-    access = None
+    return closing(shared_handle(path, locking, lambda: h5f.open(os.fsencode(path), h5f.ACC_RDONLY, _access(locking))))
+
+
+@cache
+def _access(locking: bool | str | None) -> h5p.PropFAID:
+    access = h5p.create(h5p.FILE_ACCESS)
+    access.set_cache(0, 1, 0, 0.75)  # no chunk cache, as in ``open_for_reading``, which may get this file
     if locking is not None:
-        access = h5p.create(h5p.FILE_ACCESS)
         access.set_file_locking(bool(locking), locking == "best-effort")
-    return closing(h5f.open(os.fsencode(path), h5f.ACC_RDONLY, access))
+    return access
 
 
 def _outline_in(file: h5f.FileID, name: str, status: os.stat_result) -> Outline | None:

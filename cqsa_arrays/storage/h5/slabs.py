@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import h5py
 import numpy as np
-from h5py import h5d, h5s
+from h5py import h5d, h5f, h5s
 
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
@@ -18,6 +18,7 @@ from ...system.library_internals import h5py_lock
 from ...system.platforms import host
 from ...system.warn_once import warn_once
 from ...system.wording import Choice, Phrase
+from ..base.kept_files import ANY_LOCKING, kept_file
 from ..base.signatures import refuse_other_format
 from ..base.strides import copy_rows
 from ..base.tiles import Box, intersection, key_of, moved, shape_of, split, within
@@ -78,12 +79,23 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
     The chunk cache allocates from the C heap and fragments it: this took 20 MiB with a budget of 15 MiB.
     """
     try:
-        file = _open_file(path, locking, rdcc_nbytes=0)
+        file = h5py.File(shared_handle(path, locking, lambda: _open_file(path, locking, rdcc_nbytes=0).id))
     except OSError as error:
         refuse_other_format(path)
         raise StorageError(_why_not_opened(path, str(error))) from error
     limit_metadata_cache(file, METADATA_CACHE_BYTES)
     return file
+
+
+def open_beside_netcdf(path: str) -> h5py.File:
+    """Like ``open_unlocked``, for the file of a variable of netCDF4. That package hides its handles."""
+    return h5py.File(shared_handle(path, ANY_LOCKING, lambda: open_unlocked(path).id))
+
+
+def shared_handle(path: str, locking: bool | str | None, open_file: Callable[[], h5f.FileID]) -> h5f.FileID:
+    """Return a new handle of the file that a call keeps, or else open it. Each handle is closed by itself."""
+    kept = kept_file(path, locking, open_file, h5f.FileID.close)
+    return open_file() if kept is None else kept.reopen()
 
 
 def limit_metadata_cache(file: h5py.File, size_bytes: int) -> None:

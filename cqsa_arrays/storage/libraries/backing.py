@@ -74,13 +74,13 @@ def backing_datasets(array: Any) -> Iterator[Any]:
 
 
 def _datasets_of_netcdf(variable: Any) -> Iterator[Any]:
-    """Yield the dataset of a variable of netCDF4. That package hides its handles, so the file is opened again."""
+    """Yield the dataset of a variable of netCDF4."""
     from ..h5.links import H5PY_ERRORS
-    from ..h5.slabs import open_unlocked
+    from ..h5.slabs import open_beside_netcdf
 
     with suppress(*H5PY_ERRORS):
         group = variable.group()
         path = group.filepath()
         if os.path.isfile(path):
-            with open_unlocked(path) as file:  # netCDF4 may hold the lock
+            with open_beside_netcdf(path) as file:
                 yield from backing_datasets(file[group.path][variable.name])

@@ -30,14 +30,14 @@ def has_fixed_cache(variable: Any) -> bool | None:
     The caller holds the lock of that library.
     """
     from ..h5.links import H5PY_ERRORS
-    from ..h5.slabs import open_unlocked
+    from ..h5.slabs import open_beside_netcdf
 
     group = variable.group()
     if variable.name in group.dimensions and variable.dimensions[:1] != (variable.name,):
         return True
     with suppress(*H5PY_ERRORS):
         if os.path.isfile(group.filepath()):
-            with open_unlocked(group.filepath()) as file:  # netCDF4 may hold the lock
+            with open_beside_netcdf(group.filepath()) as file:
                 stored = file[group.path]
                 if NAMESAKE_PREFIX + variable.name in stored:
                     return True

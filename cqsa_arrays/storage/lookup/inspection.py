@@ -17,6 +17,7 @@ from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.lazy_loading import preload
 from .. import flat
 from ..base.dtypes import BFLOAT16
+from ..base.kept_files import remembered
 from ..base.layout import MAX_FILE_RANK, Layout, file_rank_error
 from ..base.placement import Placement, Virtual
 from ..base.signatures import is_hdf5
@@ -75,9 +76,12 @@ def inspect_array(
                 path = follow(target, path, visited, anywhere=follow_links)
                 name = target.name
             else:
+                describe = partial(inspect, target, argument, layout, undecoded)
                 if file.mode != "r":  # this process writes it, and HDF5 may hold elements that are not in the file yet
                     file.flush()
-                stored = inspect(target, argument, layout, undecoded)
+                    stored = describe()
+                else:
+                    stored = remembered(path, repr((name, argument, layout, undecoded)), describe)
                 stored = with_sources(
                     stored, target, argument, locking, follow_links=follow_links, visited=visited, prefix=prefix
                 )

@@ -11,6 +11,7 @@ import os
 import posixpath
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import filterfalse
 from pathlib import Path
 from typing import IO, Any
@@ -23,6 +24,7 @@ from ...system.errors import ArgumentError, is_refused_thread, thread_error
 from ...system.library_internals import reset_zarr_loop_without_thread
 from ..base.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..base.dtypes import BFLOAT16, element_dtype
+from ..base.kept_files import kept_file, remembered
 from ..base.layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
 from ..base.output_names import is_table_name
 from ..base.signatures import first_bytes
@@ -72,7 +74,7 @@ def metadata_file(path: str, name: str = WHOLE_FILE) -> str | None:
     folder = os.path.dirname(path) if os.path.basename(path) in ZARR_METADATA else os.path.join(path, name.strip("/"))
     for file_name in ZARR_METADATA:
         file = os.path.join(folder, file_name)
-        if _is_array_metadata(file):
+        if os.path.isfile(file) and remembered(file, "is array", partial(_is_array_metadata, file)):
             return file
     return None
 
@@ -136,6 +138,10 @@ def _zipped_arrays(path: str) -> dict[str, str]:
     """
     if not (first_bytes(path) or b"").startswith(ZIP_SIGNATURE):
         return {}
+    return remembered(path, "arrays", partial(_listed_arrays, path))
+
+
+def _listed_arrays(path: str) -> dict[str, str]:
     with open_archive(path) as archive:
         nodes = [name for name in archive.namelist() if posixpath.basename(name) in ZARR_METADATA + _GROUP_METADATA]
         root = posixpath.commonpath([posixpath.dirname(node) for node in nodes] or [""])
@@ -385,9 +391,11 @@ def open_array(file: str, name: str, argument: str) -> Any:
     require_zarr_3(argument)
     try:
         if zipped:
-            array = zarr.open_array(zarr.storage.ZipStore(store, mode="r"), path=_zipped_arrays(store)[name], mode="r")
+            open_store = partial(zarr.storage.ZipStore, store, mode="r")
+            archive = kept_file(store, None, open_store) or open_store()  # it closes with its last array
+            array = zarr.open_array(archive, path=_zipped_arrays(store)[name], mode="r")
         else:
-            array = zarr.open_array(store, mode="r")
+            array = remembered(file, ("array", attributes_time_ns(file)), partial(zarr.open_array, store, mode="r"))
     except (*READ_ERRORS, TypeError, KeyError, ArithmeticError) as error:
         if is_refused_thread(error):
             reset_zarr_loop_without_thread()
