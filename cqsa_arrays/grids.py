@@ -18,6 +18,7 @@ from .scoring.masking.grid import GridWindow
 from .scoring.masking.tables import MAX_TOKENS
 from .scoring.ranges import Range
 from .storage import as_array, as_whole, describe_argument
+from .storage.base.kept_files import keeps_files
 from .storage.base.layout import MAX_GRID_RANK, TOKENS_FIRST, file_rank_error
 from .storage.grids.geometry import EDGES, PatchGeometry, shape_text
 from .storage.grids.overflow import overflows
@@ -142,6 +143,7 @@ def _sides(radius: Any) -> tuple[int, int]:
 
 
 @untraced
+@keeps_files
 def patches(
     array: Any,
     size: Any,
@@ -227,11 +229,10 @@ def patches(
     >>> cqsa.attention(rows, rows, cqsa.patches(line, 1), score=cqsa.gaussian(2.0))
     array([ 1., nan,  1.,  1.])
     """
-    if isinstance(array, Patches):
+    cells = describe_argument(array, ARRAY).opened(TOKENS_FIRST, DEFAULTS)
+    if cells.is_patches:
         raise ArgumentError(ARRAY, "patches", "an array", "Pass the array that they were made of.")
-    array = describe_argument(array, ARRAY).opened(TOKENS_FIRST, DEFAULTS).given
-    if not hasattr(array, "shape"):
-        array = as_array(array, ARRAY)
+    array = cells.given if cells.has_attribute("shape") else as_array(array, ARRAY)
     shape = _shape_of_cells(array)
     if _is_sequence(size):
         refuse_joined_slices(array, len(size), "size")

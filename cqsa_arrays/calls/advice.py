@@ -128,8 +128,7 @@ def _is_list_of(value: object, kind: type) -> bool:
 
 def indexable(argument: Argument) -> str:
     """Return the code for an ``argument`` that can be indexed as in NumPy, which lists and pandas cannot."""
-    is_indexable = argument.takes_numpy_indices and not isinstance(argument.given, (list, tuple, range))
-    return argument.role if is_indexable else f"np.asarray({argument.role})"
+    return argument.role if argument.takes_numpy_indices else f"np.asarray({argument.role})"
 
 
 def broadcast_advice(source: TokenSource, given: Argument, inputs: Inputs) -> str:
@@ -204,7 +203,7 @@ def shape_advice(request: Request, inputs: Inputs, name: str) -> str:
         return transposing_hint(inputs.v, "v") if _is_matrix(inputs.v) and inputs.v.shape[3] == keys else ""
     if inputs.q.shape[:2] == (1, 1):
         return _column_hints(inputs)
-    if q_dim == k_dim and hasattr(request.argument("q").given, "reshape"):
+    if q_dim == k_dim and request.argument("q").has_attribute("reshape"):
         return f" For a grid of points, pass q.reshape(-1, {q_dim})."
     return ""
 
@@ -267,15 +266,10 @@ def shared_axis_advice(request: Request, inputs: Inputs) -> str:
         calls.append(_broadcast_call(request, inputs, name, batch, heads))
     advice = f" Axes of length 1 are not broadcast. To share them without a copy, pass {' and '.join(calls)}."
     fits_as_heads = k.shape[:2] == v.shape[:2] == (1, key_heads) and q.shape[1] == query_heads
-    if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k) and has_swapaxes(request.argument("q")):
+    if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k) and request.argument("q").has_attribute("swapaxes"):
         as_heads = (1, query_heads * batch, *q.shape[2:])
         advice += f" For keys in a file, pass q.swapaxes(0, 1).reshape{as_heads} instead, and undo that on the result."
     return advice
-
-
-def has_swapaxes(argument: Argument) -> bool:
-    """Whether advice may call that method of NumPy on it."""
-    return hasattr(argument.given, "swapaxes")
 
 
 def _broadcast_call(request: Request, inputs: Inputs, name: str, batch: int, heads: int) -> str:

@@ -109,7 +109,7 @@ def _merged_inputs(request: Request, axes: tuple[int, ...]) -> dict[str, Any]:
                 merged[name] = _merged(array, axes, inner_rank=2)
             else:
                 merged[name] = _broadcast(array, axes)
-        elif spec.made_by is None or hasattr(array.given, "reshape"):
+        elif spec.made_by is None or array.has_attribute("reshape"):
             merged[name] = _merged(array, axes, inner_rank=2 if spec.scalars else 3)
     return merged
 
@@ -133,7 +133,7 @@ def _batch_axes(argument: Argument, inner_rank: int = 3) -> tuple[int, ...]:
     if not argument.is_plain:
         argument.check_open()  # an array of a closed file may raise even in ``hasattr``
     try:
-        shape = array.shape if hasattr(array, "reshape") else None
+        shape = array.shape if argument.has_attribute("reshape") else None
     except (AttributeError, RuntimeError):  # such as a nested tensor, which is refused when it is opened
         return ()
     if not isinstance(shape, tuple) or len(shape) <= inner_rank:
@@ -149,8 +149,7 @@ def _axes_text(axes: tuple[int, ...]) -> str:
 
 def _cannot_be_merged(argument: Argument) -> bool:
     """Whether it is the name of a file, or an array without ``reshape``, such as a dataset."""
-    array = argument.given
-    return argument.is_name or (hasattr(type(array), "shape") and not hasattr(array, "reshape"))
+    return argument.is_name or (argument.has_attribute("shape") and not argument.has_attribute("reshape"))
 
 
 def _merged(array: Argument, axes: tuple[int, ...], inner_rank: int = 3) -> Any:

@@ -201,13 +201,9 @@ def _described_arrays(
     array_keys = []
     key_count = 0
     for name, argument in arguments.items():
-        array = argument.given
-        if argument.positions:
+        if argument.positions or not is_plain(argument.given):
             return None
-        if type(array) is not np.ndarray:
-            if not is_plain(array):
-                return None
-            array = as_array(array, argument.role)
+        array = as_array(argument.given, argument.role)
         shape = array.shape
         strides = array.strides
         if not shape:

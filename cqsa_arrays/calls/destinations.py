@@ -110,8 +110,9 @@ def _check_library_has_dtype(request: Request, rows: TokenSource, dtype: np.dtyp
     stored_rows = rows.innermost
     if dtype == stored_rows.dtype or not request.reduction.keeps_library:
         return
-    model = request.row_argument.cells.given
-    if type(model) is np.ndarray or is_cupy(model) or dtype_name(dtype) not in FLOATS:
+    cells = request.row_argument.cells
+    model = cells.given
+    if cells.is_numpy or is_cupy(model) or dtype_name(dtype) not in FLOATS:
         return
     sample = Output("", (1, 1, 1, 1), dtype, Layout("bhnd"))
     gpu = stored_rows.device_index

@@ -16,7 +16,7 @@ from ..scoring.masking.condition import FIRST_ARRAY, Condition, tree_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
 from ..storage import Argument, LazyArray, describe_argument
-from ..storage.grids.column import CellColumn
+from ..storage.kinds.column import ResultOfUfunc
 from ..system.errors import ArgumentError, StorageError
 from ..system.json_text import compact
 from .masks import gives_differences, is_column, with_sorted_differences
@@ -34,7 +34,7 @@ def column_as_begun(argument: Argument, name: str, request: Request) -> Argument
     Releases before 0.10.8 broadcast most columns to all keys.
     """
     array = argument.given
-    if type(array) not in (np.ndarray, CellColumn) or not is_column(array):
+    if not (argument.is_numpy or isinstance(argument, ResultOfUfunc)) or not is_column(array):
         return argument
     record = unfinished_call(request)
     if record is None:

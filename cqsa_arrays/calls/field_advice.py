@@ -7,11 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from ..scoring.recipes import has_labels
-from ..storage import describe_argument
-from ..storage.metadata.conventions import dataset_behind, has_valid_range, owner_of_attributes, unapplied_attributes
-from ..storage.metadata.netcdf import default_fill
-from ..storage.opening.disk_array import DiskArray
+from ..storage import Argument
+from ..storage.metadata.conventions import has_valid_range
 from ..system.errors import ArgumentError, CqsaError
 from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM
 from .request import Request
@@ -42,8 +39,8 @@ def field_advice(request: Request, keys: int) -> str:
     if shape[token_axis] != keys:
         return ""
 
-    axis_text = f"dimension {v.dims[token_axis]!r}" if has_labels(v) else "first axis"
-    joining = _stacking_advice(v, token_axis) if has_labels(v) else _reshaping_advice(request, v, keys)
+    axis_text = f"dimension {v.given.dims[token_axis]!r}" if v.has_indexes else "first axis"
+    joining = _stacking_advice(v.given, token_axis) if v.has_indexes else _reshaping_advice(request, v, keys)
     advice = f"If its {axis_text} has the tokens, join its other axes: {joining}"
     if "grad_output" in request.arguments:
         advice += " Join the same axes of grad_output."
@@ -56,30 +53,28 @@ def field_advice(request: Request, keys: int) -> str:
     return advice
 
 
-def _opened(request: Request, name: str) -> Any:
-    """Return the input ``name``, or the array that it names. None if that cannot be opened."""
+def _opened(request: Request, name: str) -> Argument:
+    """Return the input ``name``, or the array that it names. It has no shape if that cannot be opened."""
     try:
-        return request.argument(name).opened(None, request.options).given
+        return request.argument(name).opened(None, request.options)
     except CqsaError:  # the error that is being explained comes first
-        return None
+        return Argument(None, name)
 
 
-def _shape(array: Any) -> tuple[int, ...]:
+def _shape(array: Argument) -> tuple[int, ...]:
     """Return the shape of ``array``, or () if it has none."""
-    if not isinstance(array, (list, tuple, range)):
-        return tuple(getattr(array, "shape", None) or ())  # h5py has None for an array without a dataspace
     try:
-        return np.shape(array)
+        return array.stated_shape if array.takes_numpy_indices else np.shape(array.given)
     except (ValueError, TypeError):  # its items make no array
         return ()
 
 
-def _token_axis(v: Any, k: Any, keys: int) -> int:
+def _token_axis(v: Argument, k: Argument, keys: int) -> int:
     """Return the axis of a DataArray ``v`` that it shares with the tokens of ``k``. By default, it is the first."""
-    if has_labels(v):
-        for name in describe_argument(k).dimensions or ():
-            if v.sizes.get(name) == keys:
-                return int(v.dims.index(name))
+    if v.has_indexes:
+        for name in k.dimensions or ():
+            if v.given.sizes.get(name) == keys:
+                return int(v.given.dims.index(name))
     return 0
 
 
@@ -92,30 +87,23 @@ def _stacking_advice(v: Any, token_axis: int) -> str:
     return f"pass v.stack({new_name}={others})."
 
 
-def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
+def _reshaping_advice(request: Request, v: Argument, keys: int) -> str:
     """Return how to join all axes of ``v`` but the first."""
     reshape = f"reshape({keys}, -1)"
-    if isinstance(v, (list, tuple)):
+    if not v.takes_numpy_indices:
         return f"pass np.array(v).{reshape}."
-    if hasattr(v, "reshape"):
+    if v.has_attribute("reshape"):
         return f"pass v.{reshape}."
 
     by_xarray = "open it with xarray, and pass v.stack(cell=v.dims[1:])."
     if request.argument("v").is_name:
         advice = f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
-    elif isinstance(v, DiskArray) and v.stored.has_parts:  # the caller may have passed a virtual dataset
+    elif v.stored is not None and v.stored.has_parts:  # the caller may have passed a virtual dataset
         advice = f"open it with cqsa.open, and pass v[...].{reshape}."
-    elif has_valid_range(v):
+    elif has_valid_range(v.given):
         return f"decode it into an array v with NaN outside its valid range, and pass v.{reshape}."
-    elif _needs_decoding(v):
+    elif v.needs_decoding:
         return by_xarray
     else:
         advice = f"read it, and pass np.asanyarray(v[...]).{reshape}."
-    return f"{advice} Or {by_xarray}" if describe_argument(v).dimensions else advice
-
-
-def _needs_decoding(v: Any) -> bool:
-    """Whether the library of ``v`` would not unpack it, or would read its missing elements as data."""
-    dataset = dataset_behind(v)
-    has_default_fill = dataset is not None and default_fill(dataset) is not None
-    return has_default_fill or bool(unapplied_attributes(owner_of_attributes(v)))
+    return f"{advice} Or {by_xarray}" if v.dimensions else advice

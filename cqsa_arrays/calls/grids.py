@@ -18,11 +18,11 @@ from ..storage.arguments.dimensions import is_generated
 from ..storage.arguments.pairing import Axis, axes_of, check_axes, check_labels
 from ..storage.base.layout import MAX_FILE_RANK, MAX_GRID_RANK
 from ..storage.coordinates.labels import WINDOW, check_column_names, comparing, first_difference
-from ..storage.grids.column import is_from_patches
 from ..storage.grids.geometry import PatchGeometry, shape_text
 from ..storage.grids.overflow import OverflowWatch, largest_number, refuse_overflow
 from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of, patches_in
+from ..storage.kinds.column import ResultOfUfunc
 from ..storage.sources.inputs import MASKS, PAIRS
 from ..storage.sources.stored_array import GridAxes
 from ..storage.writing.creation import extension_of
@@ -86,7 +86,7 @@ def check_plain_pairs(source: TokenSource, argument: str, inputs: Inputs) -> Non
 
 def refuse_column_from_patches(array: Argument) -> None:
     """Raise ArgumentError if a mask or bias is the result of a ufunc on patches, which would apply to the queries."""
-    if is_from_patches(array.given):
+    if isinstance(array, ResultOfUfunc) and array.given.is_from_patches:
         argument = array.role
         example = "np.isfinite(x)" if argument == "mask" else "np.log(x)"
         remedy = f"For the keys, apply it to the array first, as in cqsa.patches({example}, 1)."

@@ -213,7 +213,7 @@ def open_pairs(pairs: Argument, inputs: Inputs, *, transposed: bool = False) -> 
         return pairs.tokens()
     array, argument = pairs.given, pairs.role
     refuse_causal_bias(array, argument, inputs.lengths["query"], inputs.lengths["key"])
-    if argument == "bias" and type(array) is not np.ndarray:
+    if argument == "bias" and not pairs.is_numpy:
         refuse_other_bias(array)
     if pairs.is_on_gpu:
         pairs = describe_argument(_readable_gpu_array(array, argument, transposed=transposed), argument)
@@ -221,7 +221,7 @@ def open_pairs(pairs: Argument, inputs: Inputs, *, transposed: bool = False) -> 
         with closing(pairs.tokens()) as source:
             layout = Layout(source.layout.name.translate(str.maketrans("nd", "dn")))
         pairs = pairs.matched(layout)
-    elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not is_column(array):
+    elif pairs.is_numpy and array.shape[-1:] in ((), (1,)) and not is_column(array):
         # One element serves all keys. Stored jobs record the shape with all keys, but errors name the user's.
         with closing(describe_argument(np.atleast_1d(array), argument).tokens()) as source:
             _check_broadcast(source, pairs, inputs)

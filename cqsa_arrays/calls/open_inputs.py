@@ -45,7 +45,7 @@ from .grids import (
 )
 from .large_integers import with_exact_distances
 from .parts import takes_call_layout
-from .request import Pending, Request, Scoring, earlier_job, unfinished_call
+from .request import Request, Scoring, earlier_job, unfinished_call
 from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.
@@ -90,7 +90,7 @@ def _array_and_layout(request: Request, spec: Input, argument: Argument) -> tupl
 
 def _layout_of_rank(request: Request, spec: Input, array: Argument) -> Layout:
     """Return the one of the input's ``layouts`` that has as many axes as ``array``. Raises ArgumentError."""
-    shape = _shape_of(array)
+    shape = array.stated_shape if array.has_attribute("shape") else as_array(array.given, array.role).shape
     by_rank = {len(name): Layout(name) for name in spec.layouts}
     if len(shape) not in by_rank:
         ranks = " or ".join(f"{rank}-D" for rank in by_rank)
@@ -136,12 +136,6 @@ def _matched_row_axes(reduction: Reduction) -> str:
     return axes
 
 
-def _shape_of(array: Argument) -> tuple[int, ...]:
-    if array.stored is not None:  # its parts need not fit the layout that it has so far
-        return array.stored.shape
-    return tuple(array.given.shape if hasattr(array.given, "shape") else as_array(array.given, array.role).shape)
-
-
 def _open_sources(request: Request, matched: Mapping[str, Argument], stack: ExitStack) -> Inputs:
     """Open the inputs that the reduction lists. Those that are ``matched`` replace the arguments of the request."""
     sources: dict[str, TokenSource] = {}
@@ -150,12 +144,12 @@ def _open_sources(request: Request, matched: Mapping[str, Argument], stack: Exit
         array = matched.get(name) or request.argument(name)
         if array.is_plain and takes_call_layout(spec):
             sources[name] = memory_source(as_array(array.given, name), name, request.layout)
-        elif type(array.given) is Pending:
+        elif array.is_source:
             sources[name] = array.given
         else:
             array, layout = _array_and_layout(request, spec, array)
             if spec.scalars and not array.is_matched:
-                rank = len(np.shape(array.given) if array.stored is None else array.stored.shape)
+                rank = len(array.stated_shape or np.shape(array.given))
                 if 1 <= rank <= 3:  # its last axis has the tokens
                     array = array.matched(Layout("bhn"[-rank:]))
             source = _opened_for(request, array.tokens(layout), stack)

@@ -23,8 +23,9 @@ from ..storage import (
     refuse_mask,
     share_elements,
 )
-from ..storage.arguments.places import FileRegion, place_of_map, places_of_source
+from ..storage.arguments.places import places_of_source
 from ..storage.base.dtypes import dtype_name
+from ..storage.kinds.regions import FileRegion, place_of_map
 from ..storage.writing.output import copy_output
 from ..storage.writing.target_sink import target_sink
 from ..storage.writing.targets import ArrayTarget, DiskTarget, disk_target, is_on_disk

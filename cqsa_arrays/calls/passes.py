@@ -57,7 +57,7 @@ def check_call(
 def arrays_by_role(request: Request) -> Iterator[tuple[str, Any]]:
     """Yield the role and the array of each input and of each array in the mask. Patches give their grid."""
     for argument in request.arguments.values():
-        yield argument.role, cells_of(argument.given)
+        yield argument.role, argument.cells.given
     if isinstance(request.mask, Condition):
         yield from (("mask", part.array) for part in request.mask.arrays if isinstance(part, GivenArray))
     else:

@@ -18,15 +18,11 @@ def with_shared_layout(request: Request, arguments: list[Argument]) -> Request:
     layouts = [argument.optional_layout for argument in arguments]
     if not any(layouts):
         return request
-    shapes = {_shape_of(argument)[:-1] for argument in arguments}
+    shapes = {argument.stated_shape[:-1] for argument in arguments}
     if len(shapes) > 1 or shapes == {()} or any(argument.has_binding_layout for argument in arguments):
         return request
     stated = {layout.name for layout in layouts if layout is not None}
     if len(stated) != 1 or all(layouts) or not stated <= set(LAYOUTS):
         return request
-    first = layouts[0] or DEFAULT_LAYOUTS[len(_shape_of(arguments[0]))]
+    first = layouts[0] or DEFAULT_LAYOUTS[len(arguments[0].stated_shape)]
     return replace(request, layout=first.name)
-
-
-def _shape_of(argument: Argument) -> tuple[int, ...]:
-    return tuple(getattr(argument.given, "shape", ())) if argument.stored is None else argument.stored.shape

@@ -70,9 +70,10 @@ def other_arrays(origin: Origin, request: Request) -> list[str]:
 
 def checksums(request: Request) -> list[int] | None:
     """Return what changes with any element of q, k or v; None unless that is cheap."""
-    q, k, _ = arrays = [request.arguments[name].given for name in "qkv"]
-    if not all(type(array) is np.ndarray and array.nbytes <= MAX_SUMMED_BYTES for array in arrays):
+    arguments = [request.arguments[name] for name in "qkv"]
+    if not all(array.is_numpy and array.given.nbytes <= MAX_SUMMED_BYTES for array in arguments):
         return None
+    q, k, _ = arrays = [array.given for array in arguments]
     if k.nbytes > max(SMALL_KEY_BYTES, 8 * q.nbytes):  # with few queries, the call itself does little more than read k
         return None
     return [crc32(array.ravel().view(np.uint8)) for array in arrays]

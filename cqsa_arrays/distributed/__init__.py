@@ -14,11 +14,12 @@ from ..calls.checks.distance_units import with_checked_units
 from ..calls.options import Options
 from ..calls.request import Request, describe_arguments
 from ..calls.resumable.control import returned
+from ..storage.kinds.computed import DaskArray
 from ..system.errors import ArgumentError
 from ..system.lost_threads import warns_of_lost_threads
 from ..system.wording import type_phrase
 from .cluster import attend_on, default_lanes
-from .copies import Copies, is_lazy
+from .copies import Copies
 from .forecast import Forecast, forecast
 
 if TYPE_CHECKING:
@@ -204,7 +205,7 @@ def _run(client: Any, request: Request, lanes: int | None, retries: int, resourc
     # Dask arrays are first copied to files. The cluster computes these copies.
     copies = Copies(lambda array: compute_on_dask(client, array, retries))
     results = attend_on(run_on_dask(client, resources or {}), request, copies, retries)
-    first_input = next(iter(request.arguments.values())).given
-    if is_lazy(first_input):
-        results = {name: lazy_result(result, first_input) for name, result in results.items()}
+    first_input = next(iter(request.arguments.values()))
+    if isinstance(first_input, DaskArray):
+        results = {name: lazy_result(result, first_input.given) for name, result in results.items()}
     return returned(results)

@@ -50,11 +50,6 @@ def is_lazy(array: Any) -> bool:
     return library_of(array) == "dask" and hasattr(array, "to_zarr")
 
 
-def is_copied(array: Any) -> bool:
-    """Whether workers get a copy of ``array``: it is an array of Dask or of xarray."""
-    return is_lazy(array) or (library_of(array) == "xarray" and hasattr(array, "dtype"))
-
-
 class Copies:
     """Writes arrays block by block to the folder ``out + ".inputs"``. ``compute`` returns the value of a Dask array.
 
@@ -70,7 +65,7 @@ class Copies:
 
     def place_of(self, array: Any, argument: str, request: Request) -> str | None:
         """Return the path of a Zarr array with the content of ``array``; None unless it is a Dask or xarray array."""
-        if not is_copied(array):
+        if not describe_argument(array).is_copied:
             return None
         is_distributed = array.chunks is not None  # other arrays are in this process, or are read by it
         chunked = array if is_distributed else array.chunk("auto")
@@ -117,7 +112,7 @@ class Copies:
 
         Each slice of the original could compute all of its source again, and that source may be gone.
         """
-        if not is_copied(array) or array.chunks is None:
+        if not describe_argument(array).is_copied or array.chunks is None:
             return array
         store = self._store_of(array, request)
         if not self._has_copy(store, array, request):

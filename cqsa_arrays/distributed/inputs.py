@@ -8,8 +8,6 @@ from contextlib import closing, nullcontext
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from ..calls.checks.input_files import protect_places
 from ..calls.checks.untraced_inputs import refusing_untraced_inputs
 from ..calls.masks import with_arrays
@@ -18,13 +16,13 @@ from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
 from ..scoring.masking.condition import Condition
 from ..storage import Argument, describe_argument
-from ..storage.arguments.places import FileRegion, places_behind
+from ..storage.arguments.places import places_behind
 from ..storage.base.layout import PAIR_INPUTS, TOKENS_FIRST, Layout, parse_layout
-from ..storage.grids.patches import cells_of
 from ..storage.kinds.argument import not_in_a_file
+from ..storage.kinds.regions import FileRegion
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
-from .copies import Copies, check_copyable, is_copied
+from .copies import Copies, check_copyable
 
 # Takes an argument and its layout, and returns the array that replaces it.
 _Change = Callable[[Argument, str | Layout | None], Any]
@@ -37,21 +35,21 @@ def with_files_opened(request: Request) -> Request:
     """
 
     def open_array(array: Argument, layout: str | Layout | None) -> Any:
-        if is_copied(array.given):
+        if array.is_copied:
             check_copyable(array.given, array.role)
             return array.given
         if array.role in PAIR_INPUTS and "k" in request.arguments:
             _refuse_vector_of_queries(array)
         # A place is the name of an array in a file, such as "x.h5:/q".
         place = array.shared_name()
-        if place and isinstance(array.given, np.ndarray):  # a map has no layout, even if its file states one
+        if place and array.is_of_numpy:  # a map has no layout, even if its file states one
             layout = layout or parse_layout(None, array.given.ndim, array.role)
         return describe_argument(place or array, array.role).opened(layout, request.options).given
 
     request = _with_changed_inputs(with_parts_opened(request), open_array)
     for spec in request.reduction.all_inputs:
         array = request.argument(spec.name).cells
-        if array.stored is not None or is_copied(array.given):
+        if array.stored is not None or array.is_copied:
             continue
         if spec.made_by is None:
             raise not_in_a_file(spec.name, type_phrase(array.given))
@@ -112,7 +110,7 @@ def _refuse_vector_of_queries(array: Argument) -> None:
     if array.stored is not None or not array.may_state_layout:
         return
     array.check_open()
-    if len(array.given.shape or ()) != 1:
+    if len(array.stated_shape) != 1:
         return
     with closing(array.tokens()) as source:
         if "d" in source.layout.name:
@@ -130,7 +128,7 @@ def _protect_copied_files(request: Request) -> None:
     arrays = [*request.arrays.values(), *(part.array for part in parts)]
     places: list[FileRegion] = []
     with refusing_untraced_inputs() if request.options.overwrite else nullcontext():
-        for array in map(cells_of, arrays):
-            if is_copied(array):
-                places += places_behind(array)
+        for array in (describe_argument(array).cells for array in arrays):
+            if array.is_copied:
+                places += places_behind(array.given)
     protect_places(request, places)

@@ -11,10 +11,7 @@ import numpy as np
 
 from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
-from ..storage import as_array, describe_argument, is_on_gpu
-from ..storage.kinds.memory import refuse_file_names
-from ..storage.libraries.sliced import has_own_slicing, sliceable
-from ..storage.metadata.advice import conversion_advice
+from ..storage import describe_argument
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
 from .block_reading import BlockReader, block_reader
@@ -124,24 +121,10 @@ def argmax(values: np.ndarray) -> Index:
 
 def comparable(value: Any, argument: str) -> Any:
     """Return ``value`` if it slices to arrays, else an array with its elements. Raises ArgumentError."""
-    describe_argument(value, argument).check_open()
-    describe_argument(value, argument).check_comparable()
-    refuse_file_names(value, argument)
-    if has_own_slicing(value):
-        array = sliceable(value, argument)
-    elif (
-        hasattr(value, "shape")
-        and hasattr(value, "__getitem__")
-        and isinstance(getattr(value, "dtype", None), np.dtype)
-    ):
-        array = value
-    elif hasattr(value, "__dlpack__") or is_on_gpu(value) or isinstance(value, (list, tuple)):
-        array = as_array(value, argument)
-    else:
-        try:
-            array = np.asarray(value)
-        except (TypeError, ValueError):
-            raise ArgumentError(argument, type_phrase(value), "an array", conversion_advice(value, argument)) from None
+    described = describe_argument(value, argument)
+    described.check_open()
+    described.check_comparable()
+    array = described.sliceable()
     if array.dtype.kind in "cmMOSU" or array.dtype.names:
         found = f"dtype {array.dtype}" if hasattr(value, "dtype") else type_phrase(value)
         raise ArgumentError(argument, found, "real numbers", "Pass an array, or what a call has returned.")

@@ -14,8 +14,9 @@ from typing import NoReturn
 from ...planner.reduction import Reduction
 from ...storage import check_target
 from ...storage.arguments.file_contents import first_other_array
-from ...storage.arguments.places import FileRegion, places_of_source
+from ...storage.arguments.places import places_of_source
 from ...storage.info import output_attributes
+from ...storage.kinds.regions import FileRegion
 from ...storage.metadata.creator import is_own_creator
 from ...storage.writing.partfile import refuse_inputs
 from ...system.errors import ArgumentError, StorageError
@@ -36,6 +37,7 @@ def protect_input_files(request: Request, passes: Sequence[Pass]) -> None:
     with refusing_untraced_inputs() if request.options.overwrite else nullcontext():
         for checked in passes:
             named_paths += input_paths(checked.inputs)
+            places += filter(None, (array.cells.place for array in checked.request.arguments.values()))
             for source in checked.inputs.named.values():
                 places += places_of_source(source, may_compute=False)
     protect_places(request, places, named_paths)

@@ -19,11 +19,11 @@ from ...durable.records.call_record import PassesRecord
 from ...durable.records.folder import JobFolder
 from ...durable.records.job_record import JobRecord, read_job_record
 from ...engine import Inputs
-from ...storage import Argument, DiskArray, TokenSource, dataset_in, target_of
+from ...storage import Argument, DiskArray, dataset_in, target_of
 from ...storage.base.layout import NO_LAYOUT
 from ...storage.info import output_attributes
-from ...storage.libraries.sliced import is_frame
-from ...storage.metadata.conventions import NO_DATA, library_of, normalize
+from ...storage.kinds.labelled import Frame, XarrayArray
+from ...storage.metadata.conventions import NO_DATA, normalize
 from ...storage.metadata.encoding import Fill
 from ...storage.sources.box_source import DecodedBoxes
 from ...system.earlier_releases import Quirks, misread_job_error
@@ -45,7 +45,7 @@ def refuse_misread_values(request: Request, inputs: Inputs) -> None:
     if not quirks.is_before_0_11:
         return
     for name, array in request.arguments.items():
-        if array.is_plain or isinstance(array.given, TokenSource):  # a source stands for the result of an earlier pass
+        if array.is_plain or array.is_source:
             continue
         layout = inputs[name].layout if name in inputs.named else None
         fault = misread_values(array.opened(layout, request.options), name, quirks)
@@ -64,7 +64,7 @@ def _refuse_guessed_gaps(request: Request, inputs: Inputs, record: PassesRecord 
         array = request.argument(name).cells
         described = _FILL.finditer(recorded[name]["description"])
         fills = [fill for fill in described if fill[0] not in inputs[name].description]
-        if array.is_name or not (fills or library_of(array.given) == "xarray"):
+        if array.is_name or not (fills or isinstance(array, XarrayArray)):
             continue
         with closing(array.boxes()) as source:
             has_doubts = isinstance(source, DecodedBoxes) and source.encoding.doubts
@@ -119,7 +119,7 @@ def _fault_in(array: Argument, quirks: Quirks) -> str | None:
         encoding = source.encoding
         if quirks.ignores_encodings and (encoding.is_packed or encoding.number_dtype != encoding.stored_dtype):
             return f"was read as it is stored, and not as {encoding}"
-        ignored_fills = [fill for fill in encoding.fills if _was_ignored(fill, array.given, quirks)]
+        ignored_fills = [fill for fill in encoding.fills if _was_ignored(fill, array, quirks)]
         skipped_check = encoding.checks_booleans or (quirks.ignores_encodings and bool(encoding.limits))
         skipped_check |= bool(encoding.doubts)
         if not ignored_fills and not skipped_check:
@@ -134,9 +134,9 @@ def _fault_in(array: Argument, quirks: Quirks) -> str | None:
     return None
 
 
-def _was_ignored(fill: Fill, array: Any, quirks: Quirks) -> bool:
+def _was_ignored(fill: Fill, array: Argument, quirks: Quirks) -> bool:
     if quirks.ignores_encodings or normalize(fill.attribute) in NO_DATA:
         return True
-    if quirks.ignores_attrs_of_frames and is_frame(array):
+    if quirks.ignores_attrs_of_frames and isinstance(array, Frame):
         return True
     return quirks.ignores_implied_fills and fill.was_ignored

@@ -102,10 +102,9 @@ def _check_mask(checked: Pass) -> None:
 
 def _column_shape(checked: Pass, array: Argument) -> tuple[int, ...]:
     """Return the shape of a mask or bias. It may be () if that is no column."""
-    given = array.given
-    if type(given) is np.ndarray:  # a job of an earlier release has broadcast its source to all keys
-        return given.shape
-    source = _source_of(checked, given)
+    if array.is_numpy:  # a job of an earlier release has broadcast its source to all keys
+        return array.shape
+    source = _source_of(checked, array.given)
     if source is None or source.shape[3] > 1:  # patches, and named dimensions, can put the first axis along the keys
         return ()
     return source.layout.order(source.shape)
@@ -124,7 +123,7 @@ def _as_array_code(array: Argument) -> str:
     """Return the code that turns an argument into an array that can be indexed as in NumPy."""
     if array.is_name:
         return f"cqsa.open({array.role})[...]"
-    if isinstance(array.given, np.ndarray) or array.is_on_gpu:
+    if array.is_of_numpy or array.is_on_gpu:
         return array.role
     return f"np.asarray({array.role})"
 

@@ -9,7 +9,7 @@ from ...storage import LAYOUTS, Layout, Shape4
 from ...system.errors import ArgumentError
 from ...system.units import counted
 from ...system.wording import Choice, Phrase, joined_words
-from ..advice import has_swapaxes, indexable, shape_advice, shared_axis_advice, transposing_hint
+from ..advice import indexable, shape_advice, shared_axis_advice, transposing_hint
 from ..field_advice import field_advice
 from ..request import Request
 
@@ -186,7 +186,7 @@ def _swapping_code(request: Request, inputs: Inputs, names: list[str]) -> str:
     arguments = []
     for name, layout in layouts.items():
         array = request.argument(name)
-        if has_swapaxes(array):
+        if array.has_attribute("swapaxes"):
             arguments.append(f"{name}.swapaxes(-3, -2)")
         elif array.is_name or array.stored is not None:
             arguments.append(f"cqsa.open(name, {Choice('layout', layout)}) as {name}")
@@ -195,6 +195,6 @@ def _swapping_code(request: Request, inputs: Inputs, names: list[str]) -> str:
     code = joined_words(arguments)
     if "cqsa.open" in code:  # --layout applies to all inputs
         code += ". For a command, store such an array with these two axes exchanged"
-    if "q" in names and has_swapaxes(request.argument("q")):
+    if "q" in names and request.argument("q").has_attribute("swapaxes"):
         code += ". The result then has its heads before its tokens"
     return code

@@ -12,12 +12,13 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from .. import flat
+from ..kinds.hdf5 import Hdf5Dataset
+from ..kinds.regions import FileBytes, FileRegion
 from ..lookup.inspection import opened
 from ..metadata.attached import BOUNDS_ATTRIBUTES
 from ..metadata.coordinate_variable import plain_value
 from ..metadata.placeholders import NAMESAKE_PREFIX
 from ..zarr import store as zarr_store
-from .places import FileBytes, FileRegion, place_of_array
 
 # By these attributes, netCDF names the variables that only describe others.
 _NAMING_ATTRIBUTES = ("coordinates", "grid_mapping", *BOUNDS_ATTRIBUTES)
@@ -73,7 +74,7 @@ def _hdf5_arrays(path: str) -> Iterator[tuple[str, FileRegion | None]]:
                 if not isinstance(node, h5py.Dataset):
                     yield name, None
                 elif not node.is_scale and posixpath.basename(name) not in describing_names:
-                    yield name, place_of_array(node)
+                    yield name, Hdf5Dataset(node).place
 
 
 def _names_in(attributes: Mapping[str, Any]) -> set[str]:

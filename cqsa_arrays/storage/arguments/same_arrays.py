@@ -15,11 +15,11 @@ import numpy as np
 
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
+from ..kinds.file_libraries import ZarrArray, is_zarr_array
 from ..kinds.hdf5 import is_dataset
 from ..metadata.conventions import library_of
 from ..opening.disk_array import DiskArray
 from ..sources.stored_array import StoredArray
-from .places import is_zarr_array, place_of_array
 
 
 def refuse_same_array(pairs: Iterable[tuple[Any, Any]]) -> None:
@@ -38,7 +38,7 @@ def _are_same(first: Any, second: Any) -> bool:
     if is_dataset(first) and is_dataset(second):
         return bool(first == second)  # h5py compares the identities
     if is_zarr_array(first) and is_zarr_array(second):
-        return place_of_array(first) == place_of_array(second)
+        return ZarrArray(first).place == ZarrArray(second).place
     memory = _memory_of(first)
     return memory is not None and memory == _memory_of(second)
 

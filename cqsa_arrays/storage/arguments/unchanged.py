@@ -11,6 +11,7 @@ import numpy as np
 
 from ...system.disks import absolute_path
 from ...system.library_internals import dask_task_parts, xarray_selected_indices
+from ..kinds.file_libraries import is_netcdf_variable
 from ..libraries.backing import backing_arrays
 from ..libraries.dask_arrays import dask_array_in
 from ..libraries.host import memory_owner
@@ -20,7 +21,7 @@ from ..metadata.conventions import library_of
 from ..parts.sources import PartsInput
 from ..sources.source import Source
 from .changes import files_behind
-from .places import is_netcdf_variable, places_behind
+from .places import places_behind
 
 # The functions and locks with which Dask reads, slices, transposes, rechunks and joins arrays.
 _DASK_READERS = frozenset((

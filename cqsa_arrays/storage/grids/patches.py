@@ -20,6 +20,7 @@ from ..base.dtypes import element_dtype
 from ..base.layout import Layout
 from ..base.placement import Indices
 from ..base.selection import select
+from ..kinds.column import marked
 from ..kinds.describe import describe_argument
 from ..kinds.hdf5 import is_dataset
 from ..opening.disk_array import DiskArray
@@ -27,7 +28,6 @@ from ..sources.box_source import BoxSource
 from ..sources.flags import flags_error, refuse_flags
 from ..sources.inputs import MASKS, PAIRS
 from ..sources.source import SourceMaker
-from .column import marked
 from .geometry import PatchGeometry, shape_text
 from .source import KEYS, ROWS, PatchSource, copy_lazy_arrays
 

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Protocol
 import numpy as np
 
 from ...system.errors import ArgumentError
+from ...system.wording import type_phrase
 from ..base.dtypes import element_dtype
 from ..base.layout import Layout, parse_layout
 from ..boxes.copied import copied_if_costly
@@ -26,6 +27,8 @@ from ..libraries.sliced import (
     LazyArray,
     SlicedSource,
     element_type,
+    has_own_slicing,
+    is_frame,
     is_sliced,
     is_sparse,
     read_slice,
@@ -34,8 +37,10 @@ from ..libraries.sliced import (
 )
 from ..libraries.wrappers import mask_of, nested_arrays, unit_of
 from ..lookup.inspection import Locking
-from ..metadata.conventions import library_of, owner_of_attributes
+from ..metadata.advice import conversion_advice
+from ..metadata.conventions import dataset_behind, library_of, owner_of_attributes, unapplied_attributes
 from ..metadata.encoding import STORING_LIBRARIES, UnappliedType, encoding_of, unapplied_type
+from ..metadata.netcdf import default_fill
 from ..metadata.shown_numbers import input_encoding
 from ..metadata.tensors import refuse_unreadable
 from ..opening.backing_checks import check_backing_datasets
@@ -45,6 +50,7 @@ from ..sources.converted import decoded
 from ..sources.source import TokenSource
 from ..sources.stored_array import StoredArray
 from .memory import as_array, is_plain, memory_boxes, memory_source, name_of_map, refuse_file_names, refuse_mask
+from .regions import FileRegion, place_of_map
 
 Positions = Mapping[str, np.ndarray]
 # Slices of these libraries are only read. Those of others, such as Dask, may take any time to compute.
@@ -79,10 +85,9 @@ class Argument:
 
     is_name: ClassVar[bool] = False
     is_patches: ClassVar[bool] = False
+    is_source: ClassVar[bool] = False
     # Whether an attribute of the stored array may state its layout.
     may_state_layout: ClassVar[bool] = False
-    # Whether ``given[...]`` selects by position, as in NumPy.
-    takes_numpy_indices: ClassVar[bool] = True
 
     @staticmethod
     def accepts(given: Any) -> bool:
@@ -91,7 +96,7 @@ class Argument:
 
     def check_open(self) -> None:
         """Raise ArgumentError if its shape and type are unavailable, as in a file that is closed."""
-        if type(self.given) is not np.ndarray:
+        if not self.is_numpy:
             refuse_unreadable(self.given, self.role)
 
     def check_comparable(self) -> None:
@@ -126,6 +131,11 @@ class Argument:
     def shape(self) -> tuple[int, ...]:
         """The lengths of its axes, with any records that a netCDF variable lacks."""
         return tuple(map(int, self.given.shape))
+
+    @property
+    def stated_shape(self) -> tuple[int, ...]:
+        """The shape that it states, unchecked; () if it has none. That of parts need not fit their layout."""
+        return tuple(getattr(self.stored or self.given, "shape", None) or ())
 
     @property
     def dimensions(self) -> tuple[Any, ...] | None:
@@ -176,7 +186,7 @@ class Argument:
     @property
     def units(self) -> list[Any]:
         """Its unit, if it has one. A list may have several."""
-        if type(self.given) is np.ndarray or isinstance(self.given, Real):
+        if self.is_numpy or isinstance(self.given, Real):
             return []
         if isinstance(self.given, (list, tuple)):
             return distinct_units(map(unit_of, nested_arrays(self.given)))
@@ -189,6 +199,13 @@ class Argument:
         if dtype.kind == "u" and library_of(self.given) in STORING_LIBRARIES:  # their encoding may apply the sign
             encoding = encoding_of(self.given, dtype, self.role, is_hdf5_input=self._is_read_as_hdf5)
         return {unapplied_type(owner_of_attributes(self.given), dtype, encoding)}
+
+    @property
+    def needs_decoding(self) -> bool:
+        """Whether its library would not unpack it, or would read its missing elements as data."""
+        dataset = dataset_behind(self.given)
+        has_default_fill = dataset is not None and default_fill(dataset) is not None
+        return has_default_fill or bool(unapplied_attributes(owner_of_attributes(self.given)))
 
     @property
     def _is_read_as_hdf5(self) -> bool:
@@ -207,8 +224,42 @@ class Argument:
         return self.layout is None and is_plain(self.given)
 
     @property
+    def is_of_numpy(self) -> bool:
+        """Whether it is an array of NumPy or of a subclass, such as a memory map."""
+        return isinstance(self.given, np.ndarray)
+
+    @property
+    def is_numpy(self) -> bool:
+        """Whether it is an array of NumPy, and of no subclass."""
+        return type(self.given) is np.ndarray
+
+    @property
+    def takes_numpy_indices(self) -> bool:
+        """Whether ``given[...]`` selects by position, as in NumPy."""
+        return not (isinstance(self.given, (list, tuple, range)) or is_frame(self.given))
+
+    def has_attribute(self, name: str) -> bool:
+        """Whether it has that attribute of NumPy's arrays, such as "reshape"."""
+        return hasattr(self.stored or self.given, name)
+
+    @property
     def is_on_gpu(self) -> bool:
         return is_on_gpu(self.given)
+
+    @property
+    def place(self) -> FileRegion | None:
+        """Where its elements lie, if that is in a file. No output may overwrite them."""
+        return place_of_map(self.given) if self.is_of_numpy else None
+
+    def places(self) -> list[FileRegion]:
+        """Return its ``place``, and those of its parts or sources."""
+        place = self.place
+        return [] if place is None else [place]
+
+    @property
+    def may_get_new_times(self) -> bool:
+        """Whether its file can get new times without new data: it is mapped, or open for writing."""
+        return self.is_of_numpy
 
     @property
     def stored(self) -> StoredArray | None:
@@ -240,12 +291,17 @@ class Argument:
         """Whether its library reads its values from files, so that their times tell of any edit."""
         return False
 
+    @property
+    def is_copied(self) -> bool:
+        """Whether the workers of a cluster read a copy, which its library writes."""
+        return False
+
     def shared_name(self) -> str | None:
         """Return the name under which another process finds an open array, such as "x.h5:/q"; None if it is in no file.
 
         Raises ArgumentError for an array that is in a file, but that no name would open in the same way.
         """
-        is_plain_numpy = isinstance(self.given, np.ndarray) and not np.ma.isMaskedArray(self.given)
+        is_plain_numpy = self.is_of_numpy and not np.ma.isMaskedArray(self.given)
         owner = base_memmap(self.given) if is_plain_numpy else None
         if owner is None or owner.filename is None:
             return None
@@ -331,6 +387,22 @@ class Argument:
         if is_on_gpu(array) or (hasattr(array, "__array__") and not hasattr(array, "__dlpack__")):
             return read_values(array, role)
         return as_array(array, role)
+
+    def sliceable(self) -> Any:
+        """Return its elements as an array with a shape, a dtype and NumPy's slices. Raises ArgumentError."""
+        array, role = self.given, self.role
+        refuse_file_names(array, role)
+        if has_own_slicing(array):
+            return sliceable(array, role)
+        has_slices = hasattr(array, "shape") and hasattr(array, "__getitem__")
+        if has_slices and isinstance(getattr(array, "dtype", None), np.dtype):
+            return array
+        if hasattr(array, "__dlpack__") or is_on_gpu(array) or isinstance(array, (list, tuple)):
+            return as_array(array, role)
+        try:
+            return np.asarray(array)
+        except (TypeError, ValueError):
+            raise ArgumentError(role, type_phrase(array), "an array", conversion_advice(array, role)) from None
 
     def stored_integers(self, files: ExitStack) -> LazyArray | None:
         """Open its integers, if a block of them costs only its own chunks; else return None. ``files`` closes them."""

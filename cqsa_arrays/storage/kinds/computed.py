@@ -1,4 +1,4 @@
-"""Arrays that are computed as they are read: those of Dask, and our own patches."""
+"""Arrays that are computed as they are read: those of Dask, our own patches, and results of earlier passes."""
 
 from __future__ import annotations
 
@@ -28,6 +28,10 @@ class DaskArray(Argument):
             remedy = f"Pass dask.array.from_delayed({self.role}, shape, dtype)."
             raise ArgumentError(self.role, "a delayed value of Dask", "an array with a shape", remedy)
 
+    @property
+    def is_copied(self) -> bool:
+        return hasattr(self.given, "to_zarr")  # other collections lack it
+
     def unapplied_types(self, dtype: np.dtype) -> set[UnappliedType | None]:
         """It has no attributes, unlike the array that it slices."""
         if dtype.kind not in "iu":
@@ -45,3 +49,13 @@ class MadeSource(Argument):
     def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         source: TokenSource = self.given.source(self.role, layout)
         return source
+
+
+class OpenSource(Argument):
+    """A source that stands for the result of an earlier pass."""
+
+    is_source = True
+
+    @staticmethod
+    def accepts(given: Any) -> bool:
+        return isinstance(given, TokenSource)

@@ -9,7 +9,8 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from .argument import Argument
-from .computed import DaskArray, MadeSource
+from .column import ResultOfUfunc
+from .computed import DaskArray, MadeSource, OpenSource
 from .file_libraries import H5netcdfVariable, NetcdfVariable, TablesArray, TensorStoreArray, ZarrArray
 from .hdf5 import Hdf5Dataset, Hdf5View
 from .labelled import Frame, LabelledArray, XarrayArray
@@ -36,6 +37,8 @@ KINDS: tuple[type[Argument], ...] = (
     OpenedArray,
     Patched,
     MadeSource,
+    OpenSource,
+    ResultOfUfunc,
     Hdf5Dataset,
     Hdf5View,
     ZarrArray,

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+import posixpath
+import sys
+from contextlib import ExitStack, suppress
 from typing import Any
 
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.wording import type_phrase
 from ..base.archives import READ_ERRORS
 from ..base.layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
-from ..libraries.sliced import LazyArray
-from ..metadata.conventions import dataset_behind, has_base, library_of, missing_marks
+from ..libraries.blosc_chunks import local_folder
+from ..libraries.sliced import NETCDF_LOCK, LazyArray
+from ..metadata.conventions import dataset_behind, has_base, joined_variables, library_of, missing_marks
 from ..metadata.layout_attribute import refuse_doubtful_layout, stated_layout
 from ..metadata.netcdf import is_short
 from ..sources.box_source import BoxSource
 from ..sources.source import TokenSource
 from ..zarr import store as zarr_store
+from ..zarr.version import require_zarr_3
 from .argument import InLibraryFile
 from .hdf5 import Hdf5Dataset
+from .regions import FileRegion
 
 
 class NetcdfVariable(InLibraryFile):
@@ -38,6 +44,18 @@ class NetcdfVariable(InLibraryFile):
                 len(self.given.shape)
         except (*READ_ERRORS, AttributeError, KeyError, TypeError) as error:  # h5netcdf 1.4 raises the last
             raise self._closed_file_error() from error
+
+    @property
+    def place(self) -> FileRegion | None:
+        if not is_netcdf_variable(self.given):  # one of h5netcdf or of an MFDataset reads from others
+            return None
+        with NETCDF_LOCK:
+            group = self.given.group()
+            return FileRegion(absolute_path(group.filepath()), posixpath.join(group.path, self.given.name))
+
+    def places(self) -> list[FileRegion]:
+        variables = joined_variables(self.given) if library_of(self.given) == "netCDF4" else []
+        return list(filter(None, (NetcdfVariable(variable).place for variable in variables)))
 
 
 class H5netcdfVariable(NetcdfVariable):
@@ -81,6 +99,18 @@ class TablesArray(InLibraryFile):
         if not getattr(self.given, "_v_isopen", True):
             raise self._closed_file_error()
 
+    @property
+    def _node(self) -> Any:
+        return getattr(self.given, "table", self.given)  # of a column
+
+    @property
+    def place(self) -> FileRegion:
+        return FileRegion(absolute_path(self._node._v_file.filename), self._node._v_pathname)
+
+    @property
+    def may_get_new_times(self) -> bool:
+        return bool(self._node._v_file.mode != "r")
+
 
 class TensorStoreArray(InLibraryFile):
     """A store of TensorStore. It may be a view that is costly to slice, so its integers are read whole."""
@@ -88,6 +118,13 @@ class TensorStoreArray(InLibraryFile):
     @staticmethod
     def accepts(given: Any) -> bool:
         return library_of(given) == "tensorstore"
+
+    @property
+    def place(self) -> FileRegion | None:
+        with suppress(AttributeError, KeyError, ValueError):  # an array in memory has no store
+            if self.given.kvstore.spec().to_json()["driver"] == "file":
+                return FileRegion(absolute_path(self.given.kvstore.path))
+        return None
 
     def stored_integers(self, files: ExitStack) -> LazyArray | None:
         return None
@@ -125,6 +162,15 @@ class ZarrArray(InLibraryFile):
     def reads_only_its_files(self) -> bool:
         return True
 
+    @property
+    def place(self) -> FileRegion:
+        require_zarr_3("array")
+        store, path = self.given.store, self.given.path
+        if type(store).__name__ == "ZipStore" and store.read_only:
+            return FileRegion(absolute_path(store.path), path)
+        folder = local_folder(store)
+        return FileRegion(str(self.given.store_path) if folder is None else absolute_path(os.path.join(folder, path)))
+
     def shared_name(self) -> str | None:
         store, path = self.given.store, self.given.path
         if hasattr(store, "root"):  # a store in a local folder
@@ -132,3 +178,15 @@ class ZarrArray(InLibraryFile):
         if has_base(store, "ZipStore"):
             return f"{store.path}:{path}" if path else str(store.path)
         return super().shared_name()
+
+
+def is_netcdf_variable(array: object) -> bool:
+    """Whether ``array`` is a variable of netCDF4. Does not import that package."""
+    netcdf = sys.modules.get("netCDF4")
+    return netcdf is not None and isinstance(array, netcdf.Variable)
+
+
+def is_zarr_array(array: object) -> bool:
+    """Whether ``array`` is a Zarr array. Does not import zarr."""
+    zarr = sys.modules.get("zarr")
+    return zarr is not None and isinstance(array, zarr.Array)

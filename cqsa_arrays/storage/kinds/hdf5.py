@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from ...scoring.ranges import Range
+from ...system.errors import CqsaError
 from ..base.layout import MAX_FILE_RANK, NO_LAYOUT, Layout, file_rank_error
 from ..boxes.copied import copied_if_costly
 from ..boxes.records import recorded_layout
@@ -19,7 +21,7 @@ from ..libraries.sliced import LazyArray, read_errors, read_slice
 from ..lookup.inspection import require_sources, with_sources
 from ..metadata.conventions import is_hdf5_text
 from ..metadata.dataset_names import name_in_file
-from ..metadata.dataset_storage import is_virtual
+from ..metadata.dataset_storage import is_virtual, storage_kind
 from ..metadata.encoding import encoding_of
 from ..metadata.layout_attribute import refuse_doubtful_layout
 from ..metadata.netcdf import netcdf_shape, read_padded
@@ -32,6 +34,7 @@ from ..sources.flags import refuse_flags
 from ..sources.source import TokenSource
 from ..sources.stored_array import place_of, refuse_reversed_array
 from .argument import InLibraryFile, has_integers, not_in_a_file
+from .regions import FileBytes, FileRegion, places_of_stored
 
 
 class Hdf5View(InLibraryFile):
@@ -135,6 +138,26 @@ class Hdf5Dataset(Hdf5View):
     @property
     def has_binding_layout(self) -> bool:
         return "layout" in self.given.attrs
+
+    @property
+    def place(self) -> FileRegion:
+        from ..h5.file_path import path_of
+
+        dataset = self.given
+        size_bytes = dataset.id.get_storage_size() if storage_kind(dataset) != "chunked" else 0
+        offset = dataset.id.get_offset() if size_bytes else None
+        elements = None if offset is None else FileBytes.of_range(Range(offset, offset + size_bytes))
+        return FileRegion(path_of(dataset.file), name_in_file(dataset), elements, dataset)
+
+    def places(self) -> list[FileRegion]:
+        virtual = None
+        with suppress(CqsaError):  # the library that wraps it may read what we would refuse
+            virtual = self.as_parts()
+        return [self.place] if virtual is None else [self.place, *places_of_stored(virtual.stored)]
+
+    @property
+    def may_get_new_times(self) -> bool:
+        return bool(self.given.file.mode != "r")
 
     def shared_name(self) -> str | None:
         from ..h5.stored import inspect

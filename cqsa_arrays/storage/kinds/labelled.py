@@ -10,7 +10,8 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...scoring.recipes import has_labels
-from ...system.library_internals import is_lazy_in_xarray
+from ...system.disks import absolute_path
+from ...system.library_internals import is_lazy_in_xarray, is_of_scipy_engine, scipy_engine_variable
 from ..base.layout import Layout
 from ..boxes.memory import HostBoxes
 from ..coordinates.stored_labels import StoredLabels, UnreadableLabelsError, as_labels
@@ -21,6 +22,7 @@ from ..metadata.conventions import library_of
 from ..sources.box_source import BoxSource
 from ..sources.source import TokenSource
 from .argument import Argument
+from .regions import FileRegion
 
 # A longer coordinate without an index is not loaded, because it would take memory outside the budget.
 MAX_LOADED_LABELS = 1 << 20
@@ -52,8 +54,6 @@ class LabelledArray(Argument):
 
 class Frame(LabelledArray):
     """A DataFrame or a Series."""
-
-    takes_numpy_indices = False
 
     @staticmethod
     def accepts(given: Any) -> bool:
@@ -98,6 +98,18 @@ class XarrayArray(LabelledArray):
     @property
     def reads_only_its_files(self) -> bool:
         return is_lazy_in_xarray(self.given)
+
+    @property
+    def place(self) -> FileRegion | None:
+        if not is_of_scipy_engine(self.given):  # others wrap an array of the library that reads them
+            return None
+        file, name = scipy_engine_variable(self.given)
+        # Without a map, SciPy has read all of it.
+        return FileRegion(absolute_path(file.filename), f"/{name}") if file.use_mmap else None
+
+    @property
+    def is_copied(self) -> bool:
+        return hasattr(self.given, "dtype")  # a Dataset has none
 
 
 class CoordinateLabels(StoredLabels):

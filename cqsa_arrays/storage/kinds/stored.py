@@ -40,6 +40,7 @@ from ..zarr import store as zarr_store
 from .argument import Argument, FileOptions, distinct_units, has_integers
 from .file_libraries import ZarrArray
 from .hdf5 import Hdf5Dataset
+from .regions import FileRegion, places_of_stored
 
 
 class OpenedArray(Argument):
@@ -95,6 +96,9 @@ class OpenedArray(Argument):
     @property
     def stored(self) -> StoredArray:
         return self._array.stored
+
+    def places(self) -> list[FileRegion]:
+        return list(places_of_stored(self.stored))
 
     @property
     def locking(self) -> Locking:

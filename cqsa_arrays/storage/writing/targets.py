@@ -18,12 +18,12 @@ from ...scoring.ranges import Range
 from ...system.disks import has_free_space
 from ...system.errors import ArgumentError
 from ...system.platforms import host
-from ..arguments.places import is_netcdf_variable, is_zarr_array, place_of_array
 from ..base.dtypes import SLICE_BYTES
 from ..base.rawfile import RawFile
 from ..base.strides import compact_slices
 from ..grids.missing import MissingCells
 from ..kinds.describe import describe_argument
+from ..kinds.file_libraries import is_netcdf_variable, is_zarr_array
 from ..kinds.hdf5 import is_dataset
 from ..libraries.host import WINDOW_BYTES, MappedPages, base_memmap
 from ..libraries.netcdf_cache import has_fixed_cache, limited_cache
@@ -72,7 +72,7 @@ class DiskTarget(ABC):
         self.array = array
         self.shape = tuple(array.shape)
         self.dtype = dtype.newbyteorder("=")  # every library converts the order of bytes
-        self.place = place_of_array(array)
+        self.place = describe_argument(array, "out").place
 
     @property
     def label(self) -> str:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..arguments.places import is_netcdf_variable, places_of_source
+from ..arguments.places import places_of_source
+from ..kinds.file_libraries import is_netcdf_variable
 from ..libraries.backing import backing_arrays
 from ..metadata.conventions import library_of
 from ..sources.inputs import Inputs

@@ -27,7 +27,7 @@ from cqsa_arrays import ArgumentError
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable.setup import BEGIN
 from cqsa_arrays.storage import describe
-from cqsa_arrays.storage.arguments.places import FileRegion
+from cqsa_arrays.storage.kinds.regions import FileRegion
 
 X = normal((24, 4)).astype("float32")
 OVERWRITE = cqsa.Options(overwrite=True)

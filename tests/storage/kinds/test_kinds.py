@@ -3,6 +3,7 @@
 import ast
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pandas as pd
 import pytest
@@ -17,6 +18,7 @@ from cqsa_arrays.durable import Share
 from cqsa_arrays.storage import LazyArray
 from cqsa_arrays.storage.kinds import describe
 from cqsa_arrays.storage.kinds.argument import Argument
+from cqsa_arrays.storage.kinds.regions import FileRegion
 
 ROOT = Path(cqsa.__file__).parent
 LIBRARIES = {"dask", "h5netcdf", "h5py", "netCDF4", "pandas", "xarray", "zarr"}
@@ -25,9 +27,6 @@ TYPE_TESTS = {
     "is_lazy_in_xarray", "is_netcdf_variable", "is_read_by_xarray", "is_zarr_array", "library_of", "viewed_dataset",
 }  # fmt: skip
 EXCEPTIONS = {
-    "calls/field_advice.py": "Its advice is code, in the words of each library.",
-    "calls/checks/misread_values.py": "It says what an earlier release did with the arrays of pandas.",
-    "distributed/__init__.py": "A cluster returns arrays of Dask for arrays of Dask.",
     "distributed/copies.py": "It writes the arrays of Dask and xarray with their own libraries.",
     "operations/layers/held_values.py": "It hashes whatever a function holds, which is no argument.",
     "scoring/recipes.py": "Masks lie below storage, and keep their labelled arguments until a call matches them.",
@@ -57,6 +56,34 @@ def test_no_code_outside_storage_tests_the_kind_of_an_array():
     sources = {path.relative_to(ROOT).as_posix(): path.read_text(encoding="utf-8") for path in ROOT.rglob("*.py")}
     testing = {name for name, source in sources.items() if not name.startswith("storage/") and asks_for_a_kind(source)}
     assert testing == EXCEPTIONS.keys()
+
+
+def type_tests_of_given(source):
+    """The calls that test the type of a ``.given``, or of a local name for one. A key may hold its type."""
+    for function in ast.walk(ast.parse(source)):
+        if not isinstance(function, ast.FunctionDef):
+            continue
+        aliases = set()
+        for node in ast.walk(function):
+            if isinstance(node, ast.Assign) and getattr(node.value, "attr", None) == "given":
+                aliases.add(ast.unparse(node.targets[0]))
+        compared = [node.left for node in ast.walk(function) if isinstance(node, ast.Compare)]
+        for node in ast.walk(function):
+            name = getattr(node.func, "id", None) if isinstance(node, ast.Call) else None
+            is_test = name in {"isinstance", "hasattr", "getattr", *TYPE_TESTS} or (name == "type" and node in compared)
+            if is_test and (getattr(node.args[0], "attr", None) == "given" or ast.unparse(node.args[0]) in aliases):
+                yield ast.unparse(node)
+
+
+@pytest.mark.parametrize("body", ["type(x.given) is list", "hasattr(x.given, 'T')", "y = x.given; isinstance(y, list)"])
+def test_a_test_of_what_was_given_is_recognized(body):
+    assert list(type_tests_of_given(f"def f(x): {body}"))
+
+
+def test_no_code_outside_storage_tests_the_type_of_what_was_given():
+    paths = [path for path in ROOT.rglob("*.py") if not path.is_relative_to(ROOT / "storage")]
+    tests = [test for path in paths for test in type_tests_of_given(path.read_text(encoding="utf-8"))]
+    assert tests == ["isinstance(bias, DistanceBias)", "isinstance(bias, BiasSum)"]  # these are no arrays
 
 
 def test_a_subclass_of_data_array_is_matched_by_its_labels():
@@ -100,8 +127,15 @@ class LedgerKind(Argument):
     def indexes(self):
         return [] if self.given.row_names is None else [pd.Index(self.given.row_names), None]
 
+    @property
+    def place(self):
+        return self.given.file and FileRegion(self.given.file, "/ledger")
+
     def shared_name(self):
         return self.given.file
+
+    def sliceable(self):
+        return self._sliced.given
 
     def _open_tokens(self, layout):
         return self._sliced.tokens(layout)
@@ -162,3 +196,36 @@ def test_the_labels_of_a_new_kind_are_compared(monkeypatch):
     np.testing.assert_allclose(first_result(role, Ledger(role.values, LABELS["time"])), role.expected, atol=1e-12)
     with pytest.raises(cqsa.ArgumentError, match="do not match those of k"):
         first_result(role, Ledger(role.values, LABELS["time"][::-1]))
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize("name", ["q", "v", "bias", "mask"])
+def test_the_file_of_a_new_kind_is_not_overwritten(name, is_durable, monkeypatch):
+    register(monkeypatch)
+    role = ROLES[name]
+    with h5py.File("job.h5", "w") as file:
+        file["ledger"] = role.values
+        file["other"] = [1.0]
+    before = Path("job.h5").read_bytes()
+    operation, arguments, keywords = role.call(Ledger(role.values, file="job.h5"), in_file)
+    with pytest.raises(cqsa.ArgumentError, match="an input is read from it"):
+        operation(*arguments, **keywords, out="job.h5", options=cqsa.Options(overwrite=True, durable=is_durable))
+    assert Path("job.h5").read_bytes() == before
+
+
+def test_a_new_kind_is_compared(monkeypatch):
+    values = ROLES["v"].values
+    with pytest.raises(cqsa.ArgumentError):
+        cqsa.compare(Ledger(values), values)
+    register(monkeypatch)
+    assert cqsa.compare(Ledger(values), values).passed
+    assert cqsa.compare(values, Ledger(values)).passed
+    assert not cqsa.compare(Ledger(values), Ledger(values + 1)).passed
+
+
+def test_a_new_kind_is_verified(monkeypatch):
+    register(monkeypatch)
+    ledger = Ledger(ROLES["v"].values)
+    out = cqsa.attention(ledger, ledger, ledger)
+    assert cqsa.verify(out, ledger, ledger, ledger).passed
+    assert not cqsa.verify(out + 1, ledger, ledger, ledger).passed

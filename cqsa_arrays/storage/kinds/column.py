@@ -6,6 +6,8 @@ from typing import Any, SupportsIndex
 
 import numpy as np
 
+from .argument import Argument
+
 
 class CellColumn(np.ndarray):
     """An array of shape (cells, 1) that behaves like any other, but may be ``is_from_patches``.
@@ -44,6 +46,9 @@ def marked(result: Any, cell_count: int) -> Any:
     return column
 
 
-def is_from_patches(array: object) -> bool:
-    """Whether ufuncs have computed ``array`` from patches, with a row for each cell."""
-    return isinstance(array, CellColumn) and array.is_from_patches
+class ResultOfUfunc(Argument):
+    """A CellColumn."""
+
+    @staticmethod
+    def accepts(given: Any) -> bool:
+        return isinstance(given, CellColumn)
