@@ -16,7 +16,7 @@ from ..system.errors import ArgumentError, CqsaError, one_line
 from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import format_bytes
-from . import flat
+from . import flat, h5
 from .base.dtypes import NAMES
 from .grids.geometry import PatchGeometry, shape_text
 from .lookup.inspection import Locking, inspect_array, opened, with_sources
@@ -165,11 +165,9 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None, follow_li
         if info is not None:
             return info
     with opened(path, locking) as file:
-        from .h5.links import datasets
-
         rows = tuple(
             _describe_dataset(path, name, dataset, locking, follow_links)
-            for name, dataset in datasets(file)
+            for name, dataset in h5.links.datasets(file)
             if not _is_dimension_only(dataset)
         )
         attributes = _root_attributes(file)
@@ -188,9 +186,7 @@ def output_attributes(path: str, locking: Locking = None) -> dict[str, object]:
 
 
 def _root_attributes(file: Any) -> dict[str, object]:
-    from .h5.links import decoded
-
-    return {decoded(name): _attribute(file, name) for name in file.attrs}
+    return {h5.links.decoded(name): _attribute(file, name) for name in file.attrs}
 
 
 def _describe_joined(text: str, parsed: Reference, opener: Opener) -> FileInfo:
@@ -298,22 +294,16 @@ def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> D
 
 def _is_dimension_only(dataset: Any) -> bool:
     """Whether an h5py dataset only names a dimension of others, and has no elements."""
-    from .h5.links import H5PY_ERRORS, External
-
-    if isinstance(dataset, (CqsaError, External)):
+    if isinstance(dataset, (CqsaError, h5.links.External)):
         return False
-    with suppress(*H5PY_ERRORS):  # damaged: the description says so
+    with suppress(*h5.links.H5PY_ERRORS):  # damaged: the description says so
         return str(_json_value(dataset.attrs.get("NAME"))).startswith(DIMENSION_MARK)
     return False
 
 
 def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, follow_links: bool) -> DatasetInfo:
     """Describe an h5py dataset of the file ``path``, an external link, or the error of opening either."""
-    from .h5.links import External, storage_errors
-    from .h5.stored import inspect
-    from .h5.virtual import source_names
-
-    if isinstance(dataset, External):
+    if isinstance(dataset, h5.links.External):
         try:
             stored = inspect_array(path, name, locking=locking, argument=name, follow_links=follow_links)
             row = _describe_stored(name, stored)
@@ -327,14 +317,14 @@ def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, foll
     try:
         if isinstance(dataset, CqsaError):
             raise dataset  # reported below, like the errors of ``inspect``
-        with storage_errors(name):
+        with h5.links.storage_errors(name):
             # One assignment, so that an error leaves all three at their defaults.
             shape, kind, stored_bytes = tuple(dataset.shape or ()), storage_kind(dataset), dataset.id.get_storage_size()
             if kind == VIRTUAL and not has_variable_length(dataset.id):
-                sources = source_names(dataset, name)
+                sources = h5.virtual.source_names(dataset, name)
             if dataset.shape == ():  # such as a grid mapping, which needs no advice about axes
                 return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, "a single value", sources)
-        stored = with_sources(inspect(dataset, name, None), dataset, name, locking, follow_links=follow_links)
+        stored = with_sources(h5.stored.inspect(dataset, name, None), dataset, name, locking, follow_links=follow_links)
     except CqsaError as error:
         return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, _note_of(error), sources)
     return replace(_describe_stored(name, stored, None if kind == VIRTUAL else stored_bytes), parts=sources)
@@ -344,10 +334,8 @@ def _attribute(file: Any, name: str | bytes) -> object:
     """Return an attribute of ``file`` as a value that JSON can represent."""
     from h5py import Empty
 
-    from .h5.links import decoded, storage_errors
-
     try:
-        with storage_errors(f"attribute {decoded(name)}"):
+        with h5.links.storage_errors(f"attribute {h5.links.decoded(name)}"):
             value = file.attrs[name]
             return "" if isinstance(value, Empty) else _json_value(value)
     except CqsaError as error:

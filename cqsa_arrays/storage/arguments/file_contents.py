@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from ...scoring.ranges import Range
-from .. import flat
+from .. import flat, h5
 from ..kinds.hdf5 import Hdf5Dataset
 from ..kinds.regions import FileBytes, FileRegion
 from ..lookup.inspection import opened
@@ -62,10 +62,8 @@ def _hdf5_arrays(path: str) -> Iterator[tuple[str, FileRegion | None]]:
     with opened(path, locking=False) as file:  # the library that reads the input may hold the lock
         import h5py
 
-        from ..h5.links import datasets, storage_errors
-
-        with storage_errors(path):
-            nodes = dict(datasets(file))
+        with h5.links.storage_errors(path):
+            nodes = dict(h5.links.datasets(file))
             describing_names = _names_in(file.attrs)  # xarray lists here the coordinates that no variable uses
             for node in nodes.values():
                 if isinstance(node, h5py.Dataset):

@@ -14,6 +14,7 @@ import numpy as np
 
 from ...system.disks import absolute_path
 from ...system.errors import StorageError, raise_if_refused_thread
+from .. import h5
 from ..base.archives import READ_ERRORS
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import NETCDF_LOCK
@@ -130,13 +131,11 @@ class _Hdf5Variable(FileVariable):
     """The h5py dataset at ``path``. ``reopen`` opens one by its path; it is None if the caller keeps the file open."""
 
     def __init__(self, dataset: Any, path: str | bytes, reopen: Callable[[str], Any] | None, file: Any = None) -> None:
-        from ..h5.links import decoded
-
         self.array = dataset
         self._file = dataset.file if file is None else file
         # A call shares one handle, which may have been opened by a relative name.
         self.file = self._file.filename if reopen is None else absolute_path(self._file.filename)
-        self.path = decoded(path)
+        self.path = h5.links.decoded(path)
         self._reopen = reopen
 
     @property
@@ -168,9 +167,7 @@ class _Hdf5Variable(FileVariable):
         return self._dimension_of(self.array), *map(self._numbered_dimension, numbers[1:])
 
     def _dimension_of(self, scale: Any) -> Dimension:
-        from ..h5.links import decoded
-
-        path = self.path if scale is self.array else decoded(scale.name or "")
+        path = self.path if scale is self.array else h5.links.decoded(scale.name or "")
         group, name = posixpath.split(path)
         return Dimension(name, group)
 
@@ -210,10 +207,8 @@ class _Hdf5Variable(FileVariable):
         """Return the object at ``path``; None unless hard links lead there. Others may lead to other files."""
         import h5py
 
-        from ..h5.links import encoded
-
         node = self._file
-        for name in filter(None, encoded(path).split(b"/")):
+        for name in filter(None, h5.links.encoded(path).split(b"/")):
             if not isinstance(node, h5py.Group) or not node.id.links.exists(name):
                 return None
             if node.id.links.get_info(name).type != h5py.h5l.TYPE_HARD:
@@ -222,9 +217,7 @@ class _Hdf5Variable(FileVariable):
         return node
 
     def reader(self) -> Callable[[Key], np.ndarray]:
-        from ..h5.filters import missing_filters
-
-        obstacle = missing_filters(self.array) if prepare_properties(self.array) else None
+        obstacle = h5.filters.missing_filters(self.array) if prepare_properties(self.array) else None
         if obstacle is not None:
             raise StorageError(obstacle)
         return self._read

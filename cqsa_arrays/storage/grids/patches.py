@@ -16,6 +16,7 @@ from ...scoring.masking.condition import as_mask
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
+from .. import h5
 from ..base.dtypes import element_dtype
 from ..base.layout import Layout
 from ..base.placement import Indices
@@ -185,11 +186,8 @@ def _refuse_flags(array: Any, argument: str) -> None:
     """Raise ArgumentError if ``array`` has flags that are stored as an enum or a bit field."""
     if isinstance(array, DiskArray):
         refuse_flags(array.stored, argument)
-    elif is_dataset(array) and array:  # a closed one is refused when it is read
-        from ..h5.stored import dtype_of_flags, location_of
-
-        if dtype_of_flags(array) is not None:
-            raise flags_error(location_of(array), argument)
+    elif is_dataset(array) and array and h5.stored.dtype_of_flags(array) is not None:  # a closed one is refused later
+        raise flags_error(h5.stored.location_of(array), argument)
 
 
 def _require_one_element(geometry: PatchGeometry, argument: str) -> None:

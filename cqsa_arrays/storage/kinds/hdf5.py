@@ -12,6 +12,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import CqsaError
+from .. import h5
 from ..base.layout import MAX_FILE_RANK, NO_LAYOUT, Layout, file_rank_error
 from ..boxes.copied import copied_if_costly
 from ..boxes.records import recorded_layout
@@ -55,10 +56,8 @@ class Hdf5View(InLibraryFile):
             raise self._closed_file_error("a dataset")
 
     def check_comparable(self) -> None:
-        from ..h5.stored import check_meaning
-
         super().check_comparable()
-        check_meaning(self._dataset, self.role)
+        h5.stored.check_meaning(self._dataset, self.role)
         require_sources(self._dataset, self.role)
 
     @property
@@ -71,15 +70,11 @@ class Hdf5View(InLibraryFile):
         return None
 
     def _layout_of_slices(self, rank: int, layout: str | Layout | None) -> str | Layout | None:
-        from ..h5.stored import view_layout
-
-        return view_layout(self._dataset, rank, self.role, layout)
+        return h5.stored.view_layout(self._dataset, rank, self.role, layout)
 
     def boxes(self, *, expects_gaps: bool = False) -> BoxSource:
-        from ..h5.stored import check_view
-
         if self._is_sliced():
-            check_view(self._dataset, self.role)
+            h5.stored.check_view(self._dataset, self.role)
         return super().boxes(expects_gaps=expects_gaps)
 
     def values(self) -> np.ndarray:
@@ -115,19 +110,15 @@ class Hdf5Dataset(Hdf5View):
 
     @property
     def dimensions(self) -> tuple[Any, ...] | None:
-        from ..h5.stored import dimensions
-
-        return dimensions(self.given)
+        return h5.stored.dimensions(self.given)
 
     @property
     def own_dimensions(self) -> tuple[Any, ...] | None:
-        from ..h5.links import decoded
-
         names = self.dimensions
         if names is None and self.given.ndim == 1 and self.given.is_scale:
             path = name_in_file(self.given)
             if path:
-                return (decoded(path).rpartition("/")[2],)
+                return (h5.links.decoded(path).rpartition("/")[2],)
         return names
 
     @property
@@ -141,13 +132,11 @@ class Hdf5Dataset(Hdf5View):
 
     @property
     def place(self) -> FileRegion:
-        from ..h5.file_path import path_of
-
         dataset = self.given
         size_bytes = dataset.id.get_storage_size() if storage_kind(dataset) != "chunked" else 0
         offset = dataset.id.get_offset() if size_bytes else None
         elements = None if offset is None else FileBytes.of_range(Range(offset, offset + size_bytes))
-        return FileRegion(path_of(dataset.file), name_in_file(dataset), elements, dataset)
+        return FileRegion(h5.file_path.path_of(dataset.file), name_in_file(dataset), elements, dataset)
 
     def places(self) -> list[FileRegion]:
         virtual = None
@@ -160,10 +149,8 @@ class Hdf5Dataset(Hdf5View):
         return bool(self.given.file.mode != "r")
 
     def shared_name(self) -> str | None:
-        from ..h5.stored import inspect
-
         self.check_open()
-        stored = inspect(self.given, self.role, NO_LAYOUT)
+        stored = h5.stored.inspect(self.given, self.role, NO_LAYOUT)
         if not stored.on_disk:
             return None
         name = place_of(stored.path, stored.name)
@@ -175,29 +162,23 @@ class Hdf5Dataset(Hdf5View):
         dataset = self.given
         if not (dataset and is_virtual(dataset)):
             return None
-        from ..h5.open_virtual import check_same_sources, may_have_other_sources
-        from ..h5.stored import inspect
-
         is_writable = dataset.file.mode != "r"
         if is_writable:
             dataset.file.flush()  # it may hold sources too, which are opened by name
-        own = inspect(dataset, self.role, layout)
+        own = h5.stored.inspect(dataset, self.role, layout)
         stored = with_sources(own, dataset, self.role, follow_links=follow_links)
-        if stored.unreadable is None and may_have_other_sources(dataset, own):
-            check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
+        if stored.unreadable is None and h5.open_virtual.may_have_other_sources(dataset, own):
+            h5.open_virtual.check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
         return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
 
     def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
-        from ..h5.chunked import ChunkedSource
-        from ..h5.stored import inspect
-
         self.check_open()
         virtual = self.as_parts(layout)
         if virtual is not None:
             refuse_flags(virtual.stored, self.role)
             virtual.check_axes(self.role)
             return virtual.source()
-        stored = inspect(self.given, self.role, layout)
+        stored = h5.stored.inspect(self.given, self.role, layout)
         refuse_flags(stored, self.role)
         DiskArray(stored).check_has_tokens(self.role)
         refuse_reversed_array(stored, self.role)
@@ -205,12 +186,9 @@ class Hdf5Dataset(Hdf5View):
         if stored.offset is not None:
             return DiskArray(stored).source()
         stored.check_readable()
-        return decoded(ChunkedSource(self.given, stored, owns_file=False), stored.encoding, self.role)
+        return decoded(h5.chunked.ChunkedSource(self.given, stored, owns_file=False), stored.encoding, self.role)
 
     def boxes(self, *, expects_gaps: bool = False) -> BoxSource:
-        from ..h5.boxes import Hdf5Boxes
-        from ..h5.stored import inspect
-
         self.check_open()
         dataset = self.given
         if is_virtual(dataset):
@@ -219,22 +197,22 @@ class Hdf5Dataset(Hdf5View):
             virtual = self.as_parts(recorded_layout(dataset.shape))
             assert virtual is not None
             return virtual.boxes(self.role)
-        stored = inspect(dataset, self.role, NO_LAYOUT)
+        stored = h5.stored.inspect(dataset, self.role, NO_LAYOUT)
         if stored.offset is not None:
             return DiskArray(stored).boxes(self.role)
         stored.check_readable()
-        return decoded_boxes(copied_if_costly(Hdf5Boxes(dataset, stored, owns_file=False)), stored.encoding, self.role)
+        return decoded_boxes(
+            copied_if_costly(h5.boxes.Hdf5Boxes(dataset, stored, owns_file=False)), stored.encoding, self.role
+        )
 
     def values(self) -> np.ndarray:
         """Return its values, with any records that a short netCDF variable lacks."""
-        from ..h5.stored import holds_pytables_booleans
-
         self.check_open()
         dataset, role = self.given, self.role
         require_sources(dataset, role)
         with read_errors(role, ...):
             # h5py reads the booleans of PyTables as uint8. The other arguments need numbers, and so accept them.
-            if role == "blocks" and holds_pytables_booleans(dataset):
+            if role == "blocks" and h5.stored.holds_pytables_booleans(dataset):
                 return read_slice(dataset, (), role).astype(bool, copy=False)
             shape = self.shape
             if shape == dataset.shape or is_hdf5_text(dataset):  # padding would read the strings

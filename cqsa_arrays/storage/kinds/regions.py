@@ -13,6 +13,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.platforms import host
 from ...system.platforms.portable import MappedFile
+from .. import h5
 from ..base.overlap import at_address, share_elements
 from ..libraries.host import memory_owner
 from ..sources.stored_array import StoredArray
@@ -85,9 +86,7 @@ class FileRegion(NamedTuple):
     def _has_name(self, name: str) -> bool:
         if self.dataset is None:
             return self.name == name
-        from ..h5.links import encoded
-
-        return bool(self.dataset.file.get(encoded(name)) == self.dataset)  # also through a link
+        return bool(self.dataset.file.get(h5.links.encoded(name)) == self.dataset)  # also through a link
 
 
 def place_of_map(array: np.ndarray, *, is_written: bool = False) -> FileRegion | None:

@@ -14,7 +14,7 @@ from typing import IO, Any
 import numpy as np
 
 from ...system.errors import ArgumentError
-from .. import flat
+from .. import flat, h5
 from ..base.archives import open_data
 from ..base.dtypes import element_dtype
 from ..base.layout import DEFAULT_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
@@ -220,11 +220,9 @@ class Name(Argument):
             if name is None or array_names(path) is not None or flat.raw.described(name) is not None:
                 return None
             with opened(path, None) as file:
-                from ..h5.links import External, find
-
-                target = find(file, name, self.role)
-                has_sources = not isinstance(target, External) and is_virtual(target)
-                if not (has_sources or isinstance(target, External)):
+                target = h5.links.find(file, name, self.role)
+                has_sources = not isinstance(target, h5.links.External) and is_virtual(target)
+                if not (has_sources or isinstance(target, h5.links.External)):
                     return None
         # The functions that take such names have no argument follow_links, so they read any virtual dataset.
         array = named_dataset(reference, argument=self.role, follow_links=has_sources)
@@ -237,9 +235,7 @@ class Name(Argument):
     @contextmanager
     def _dataset(self, path: str, name: str) -> Iterator[Hdf5Dataset]:
         with opened(path, None) as file:  # with its default locking
-            from ..h5.links import find
-
-            yield Hdf5Dataset(find(file, name, self.role), self.role)
+            yield Hdf5Dataset(h5.links.find(file, name, self.role), self.role)
 
 
 def check_local(path: str, argument: str) -> None:

@@ -16,6 +16,7 @@ from ...system.library_internals import (
     pandas_contents,
     xarray_wrapped,
 )
+from .. import h5
 from ..metadata.conventions import library_of, owner_of_attributes
 
 # An array whose file is closed or gone cannot be traced. It raises an error when it is read.
@@ -75,12 +76,9 @@ def backing_datasets(array: Any) -> Iterator[Any]:
 
 def _datasets_of_netcdf(variable: Any) -> Iterator[Any]:
     """Yield the dataset of a variable of netCDF4."""
-    from ..h5.links import H5PY_ERRORS
-    from ..h5.slabs import open_beside_netcdf
-
-    with suppress(*H5PY_ERRORS):
+    with suppress(*h5.links.H5PY_ERRORS):
         group = variable.group()
         path = group.filepath()
         if os.path.isfile(path):
-            with open_beside_netcdf(path) as file:
+            with h5.slabs.open_beside_netcdf(path) as file:
                 yield from backing_datasets(file[group.path][variable.name])

@@ -14,6 +14,7 @@ from ...system.arithmetic import round_up
 from ...system.caches import lazy_attribute
 from ...system.library_internals import netcdf4_engine_handle, netcdf4_engine_variable, xarray_selected_indices
 from ...system.platforms import host
+from .. import h5
 from ..metadata.conventions import library_of
 from ..metadata.placeholders import NAMESAKE_PREFIX
 from .transposed import is_evenly_spaced
@@ -29,15 +30,12 @@ def has_fixed_cache(variable: Any) -> bool | None:
     a dimension, and is not its coordinate, is stored under another name, even after that dimension has been renamed.
     The caller holds the lock of that library.
     """
-    from ..h5.links import H5PY_ERRORS
-    from ..h5.slabs import open_beside_netcdf
-
     group = variable.group()
     if variable.name in group.dimensions and variable.dimensions[:1] != (variable.name,):
         return True
-    with suppress(*H5PY_ERRORS):
+    with suppress(*h5.links.H5PY_ERRORS):
         if os.path.isfile(group.filepath()):
-            with open_beside_netcdf(group.filepath()) as file:
+            with h5.slabs.open_beside_netcdf(group.filepath()) as file:
                 stored = file[group.path]
                 if NAMESAKE_PREFIX + variable.name in stored:
                     return True

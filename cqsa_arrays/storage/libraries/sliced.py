@@ -22,6 +22,7 @@ from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.library_internals import dask_prototype
 from ...system.platforms import host
 from ...system.wording import type_phrase
+from .. import h5
 from ..base.archives import READ_ERRORS
 from ..base.chunk_grid import ChunkGrid
 from ..base.dtype_advice import column_advice
@@ -232,12 +233,8 @@ def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     if is_hdf5_text(array) and np.dtype(array.dtype).kind not in "biufc":
         unread = np.broadcast_to(np.array("<text>", object), array.shape or ())
         return np.asarray(unread[key], object)
-    if dataset_behind(array) is array:
-        from ..h5.slabs import read_bytes
-        from ..h5.stored import holds_pytables_booleans
-
-        if array.shape and holds_pytables_booleans(array):  # h5py cannot convert those of PyTables 3.12
-            return read_bytes(array, key)
+    if dataset_behind(array) is array and array.shape and h5.stored.holds_pytables_booleans(array):
+        return h5.slabs.read_bytes(array, key)  # h5py cannot convert those of PyTables 3.12
     return _dense_block(array[key], argument)
 
 
@@ -427,9 +424,7 @@ class SlicedInput(Source):
         if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
             self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
         if dataset is not None:
-            from ..h5.file_path import path_of
-
-            self.identity["linked_from"] = [path_of(dataset.file)]
+            self.identity["linked_from"] = [h5.file_path.path_of(dataset.file)]
             self.is_writable = dataset.file.mode != "r"
 
     @lazy_attribute

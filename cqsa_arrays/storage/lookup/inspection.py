@@ -15,7 +15,7 @@ import numpy as np
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.lazy_loading import preload
-from .. import flat
+from .. import flat, h5
 from ..base.dtypes import BFLOAT16
 from ..base.kept_files import remembered
 from ..base.layout import MAX_FILE_RANK, Layout, file_rank_error
@@ -67,16 +67,13 @@ def inspect_array(
         stored = stored or zarr_store.stored(path, name, argument, layout, undecoded)
     while stored is None:  # HDF5: each iteration opens one file
         with opened(path, locking) as file:
-            from ..h5.links import External, find, follow
-            from ..h5.stored import inspect
-
-            target = find(file, name, argument)
-            if isinstance(target, External):
+            target = h5.links.find(file, name, argument)
+            if isinstance(target, h5.links.External):
                 visited.append(absolute_path(path))
-                path = follow(target, path, visited, anywhere=follow_links)
+                path = h5.links.follow(target, path, visited, anywhere=follow_links)
                 name = target.name
             else:
-                describe = partial(inspect, target, argument, layout, undecoded)
+                describe = partial(h5.stored.inspect, target, argument, layout, undecoded)
                 if file.mode != "r":  # this process writes it, and HDF5 may hold elements that are not in the file yet
                     file.flush()
                     stored = describe()
@@ -104,9 +101,7 @@ class PartInspector:
             return self._inspect(path, name)
         check_locking(self._locking)
         _preload_hdf5()
-        from ..h5.lookalikes import outline
-
-        seen = outline(path, name, self._locking)
+        seen = h5.lookalikes.outline(path, name, self._locking)
         if seen is None:
             return self._inspect(path, name)
         model = self._models.get(seen.form)
@@ -136,20 +131,18 @@ def with_sources(
     """
     if stored.kind != VIRTUAL:
         return stored
-    from ..h5.growth import growth_flaw
-    from ..h5.links import External, SourceSearch, storage_errors, virtual_prefix
-    from ..h5.virtual import fill_of, mappings, placements
-
-    with storage_errors(stored.place):
-        all_mappings = list(mappings(dataset, stored.place))
-        fill = fill_of(dataset, stored.dtype)
-        search = SourceSearch((*visited, stored.path), follow_links, prefix or virtual_prefix(dataset))
+    with h5.links.storage_errors(stored.place):
+        all_mappings = list(h5.virtual.mappings(dataset, stored.place))
+        fill = h5.virtual.fill_of(dataset, stored.dtype)
+        search = h5.links.SourceSearch(
+            (*visited, stored.path), follow_links, prefix or h5.links.virtual_prefix(dataset)
+        )
     inspect_source = partial(
         inspect_array, locking=locking, argument=argument, follow_links=follow_links, is_part=True,
         visited=search.visited, prefix=search.prefix,
     )  # fmt: skip
     inspect_part = PartInspector(inspect_source, locking)
-    numbers: dict[External, int] = {}
+    numbers: dict[h5.links.External, int] = {}
     parts: list[StoredArray] = []
     placed: list[Placement] = []
     for mapping in all_mappings:
@@ -160,9 +153,9 @@ def with_sources(
             with naming_file(path, "source"):
                 part = inspect_part(path, source.name).as_written()  # mappings follow HDF5's rules
             parts.append(replace(part, reversed_by="") if part.reversed_by else part)  # the mapping orders its axes
-        placed += placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
+        placed += h5.virtual.placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
     shapes = {source: parts[number].shape for source, number in numbers.items()}
-    flaw = growth_flaw(dataset, stored.place, all_mappings, shapes, search)
+    flaw = h5.growth.growth_flaw(dataset, stored.place, all_mappings, shapes, search)
     stored = replace(stored, flaw=flaw or _bits_flaw(stored, dataset, parts, locking))
     if _sources_are_decoded(stored, parts, argument):
         fill = _decoded_fill(stored, fill)
@@ -246,30 +239,27 @@ def flaw_of_sources(dataset: h5py.Dataset, visited: Sequence[str] = (), prefix: 
     """
     if has_variable_length(dataset.id) or not dataset.is_virtual:  # strings are refused for their type
         return None
-    from ..h5.file_path import path_of
-    from ..h5.growth import growth_flaw
-    from ..h5.links import External, SourceSearch, find, follow, storage_errors, virtual_prefix
-    from ..h5.virtual import mappings, placements
-
-    path = path_of(dataset.file)
-    with storage_errors(path):
-        all_mappings = list(mappings(dataset, path))
-        search = SourceSearch((*visited, path), anywhere=True, prefix=prefix or virtual_prefix(dataset))
-    shapes: dict[External, tuple[int, ...]] = {}
+    path = h5.file_path.path_of(dataset.file)
+    with h5.links.storage_errors(path):
+        all_mappings = list(h5.virtual.mappings(dataset, path))
+        search = h5.links.SourceSearch(
+            (*visited, path), anywhere=True, prefix=prefix or h5.links.virtual_prefix(dataset)
+        )
+    shapes: dict[h5.links.External, tuple[int, ...]] = {}
     flaw = None
     for source in dict.fromkeys(mapping.source for mapping in all_mappings):
         source_path = search.find(source)
         with nullcontext(dataset.file) if source_path == path else opened(source_path, None) as file:
-            target = find(file, source.name, "source")
-            if isinstance(target, External):
-                follow(target, source_path, search.visited, anywhere=True)
+            target = h5.links.find(file, source.name, "source")
+            if isinstance(target, h5.links.External):
+                h5.links.follow(target, source_path, search.visited, anywhere=True)
             else:
                 shapes[source] = target.shape or ()
                 flaw = flaw_of_sources(target, search.visited, search.prefix) or flaw
     for mapping in all_mappings:
         if mapping.source in shapes:
-            placements(mapping, 0, shapes[mapping.source], path)  # raises if the source is too short
-    return flaw or growth_flaw(dataset, path, all_mappings, shapes, search)
+            h5.virtual.placements(mapping, 0, shapes[mapping.source], path)  # raises if the source is too short
+    return flaw or h5.growth.growth_flaw(dataset, path, all_mappings, shapes, search)
 
 
 def has_array(path: str, name: str, locking: Locking) -> bool:
@@ -280,9 +270,7 @@ def has_array(path: str, name: str, locking: Locking) -> bool:
     if not is_hdf5(path) and flat.raw.described(name.removesuffix(".T")) is not None:
         return False
     with opened(path, locking) as file:
-        from ..h5.links import has_link
-
-        return has_link(file, name)
+        return h5.links.has_link(file, name)
 
 
 def leads_to_array(path: str, name: str, locking: Locking, *, follow_links: bool) -> bool:
@@ -295,16 +283,14 @@ def leads_to_array(path: str, name: str, locking: Locking, *, follow_links: bool
     visited: list[str] = []
     while True:  # HDF5: each iteration opens one file
         with opened(path, locking) as file:
-            from ..h5.links import External, find, follow
-
             try:
-                target = find(file, name, "array")
+                target = h5.links.find(file, name, "array")
             except ArgumentError:
                 return False
-            if not isinstance(target, External):
+            if not isinstance(target, h5.links.External):
                 return not is_bare_dimension(target)
         visited.append(absolute_path(path))
-        path = follow(target, path, visited, anywhere=follow_links)
+        path = h5.links.follow(target, path, visited, anywhere=follow_links)
         name = target.name
 
 
@@ -322,14 +308,12 @@ def array_names(path: str) -> list[str] | None:
 def hdf5_names(path: str, locking: Locking) -> list[str]:
     """Return the paths of the datasets of an HDF5 file, without the dimensions of netCDF that have no elements."""
     with opened(path, locking) as file:
-        from ..h5.links import External, datasets, storage_errors
-
         names = []
-        with storage_errors(path):
-            for name, dataset in datasets(file):
+        with h5.links.storage_errors(path):
+            for name, dataset in h5.links.datasets(file):
                 if isinstance(dataset, StorageError):
                     continue
-                if isinstance(dataset, External) or not is_placeholder(dataset):
+                if isinstance(dataset, h5.links.External) or not is_placeholder(dataset):
                     names.append(name)
         return names
 
@@ -358,9 +342,7 @@ def _is_dimension_without_numbers(root: h5py.Group, name: str) -> bool:
     """Whether ``name`` is a dimension of netCDF that has no labels or has texts, such as the levels "k" of a model."""
     import h5py
 
-    from ..h5.links import H5PY_ERRORS
-
-    with suppress(*H5PY_ERRORS):  # opening the array reports the damage
+    with suppress(*h5.links.H5PY_ERRORS):  # opening the array reports the damage
         if isinstance(root.get(name, getlink=True), h5py.HardLink):
             node = root[name]
             is_scale = isinstance(node, h5py.Dataset) and node.is_scale
@@ -384,15 +366,16 @@ def _preload_hdf5() -> None:
 def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
     """Open the file at ``path`` for reading in h5py. Errors of h5py are raised as StorageError."""
     _preload_hdf5()
-    from ..h5.slabs import open_for_reading
-
     check_locking(locking)
     with as_storage_error(path, "Check the path.", (OSError, ValueError)):  # a null character or a lone surrogate
         mode = os.stat(path).st_mode
     if not stat.S_ISREG(mode):
         what = "a directory" if stat.S_ISDIR(mode) else "not a regular file"
         raise StorageError(f"{path} is {what}. Name a file that holds arrays.")
-    with as_storage_error(f"{path} is damaged", kinds=(OSError, RuntimeError)), open_for_reading(path, locking) as file:
+    with (
+        as_storage_error(f"{path} is damaged", kinds=(OSError, RuntimeError)),
+        h5.slabs.open_for_reading(path, locking) as file,
+    ):
         yield file
 
 
@@ -400,6 +383,4 @@ def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
 def opened_dataset(path: str, locking: Locking, name: str) -> Iterator[h5py.Dataset]:
     """Like ``opened``, for the dataset ``name`` of that file."""
     with opened(path, locking) as file:
-        from ..h5.links import encoded
-
-        yield file[encoded(name)]
+        yield file[h5.links.encoded(name)]

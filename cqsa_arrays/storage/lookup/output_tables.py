@@ -8,7 +8,7 @@ import numpy as np
 
 from ...system.binary_tables import BinaryTable
 from ...system.errors import ArgumentError, StorageError, as_storage_error
-from .. import flat
+from .. import flat, h5
 from ..base.output_names import TABLE_PIECE, TABLES, table_name
 from ..zarr import store as zarr_store
 from .inspection import Locking, opened
@@ -44,15 +44,15 @@ def _stored_numbers(path: str, locking: Locking, table: BinaryTable) -> np.ndarr
         with as_storage_error(path):
             return np.fromfile(path, array.dtype, table["length"], offset=array.offset)
     with opened(path, locking) as file:
-        from ..h5.links import External, find
-
         is_linked = hasattr(file.get(TABLES, getlink=True), "path")  # a link may lead to another file
         if not is_linked and TABLES in file and f"{table.name}_0" in file[TABLES].attrs:
             attributes = file[TABLES].attrs
             pieces = (f"{table.name}_{start}" for start in range(0, table["length"], TABLE_PIECE))
             return np.hstack([attributes[piece] for piece in takewhile(lambda piece: piece in attributes, pieces)])
-        dataset = find(file, name, "path")
-        if isinstance(dataset, External) or dataset.is_virtual or dataset.external:  # these would open other files
+        dataset = h5.links.find(file, name, "path")
+        if (
+            isinstance(dataset, h5.links.External) or dataset.is_virtual or dataset.external
+        ):  # these would open other files
             return None
         # Release 0.11.0 may store each number as an array of one element. A copy through NumPy makes that an axis.
         if dataset.dtype.base != table.dtype or dataset.shape is None:

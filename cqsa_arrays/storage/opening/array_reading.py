@@ -12,6 +12,7 @@ import numpy as np
 
 from ...system.errors import StorageError, as_storage_error
 from ...system.platforms import host
+from .. import h5
 from ..base.archives import open_data
 from ..base.placement import Indices, PlacementIndex, as_key
 from ..lookup.inspection import Locking, opened_dataset
@@ -46,9 +47,7 @@ def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
     if stored.offset is not None:
         has_rows = stored.layout.has_rows and not stored.fortran
         return ContiguousSource(stored) if has_rows else TransposedSource(stored)
-    from ..h5.chunked import open_chunked
-
-    return open_chunked(stored, locking)
+    return h5.chunked.open_chunked(stored, locking)
 
 
 def memory_map(stored: StoredArray) -> np.memmap | None:
@@ -74,10 +73,8 @@ def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]
     elif stored.transposed:
         return read_wanted(stored.as_stored, locking, wanted[::-1]).T
     elif stored.kind in HDF5_KINDS:  # not through a map, in which a truncated file would end the process
-        from ..h5.indexing import read_indices
-
         with opened_dataset(stored.path, locking, stored.name) as dataset:
-            elements = read_indices(dataset, wanted, stored.dtype)
+            elements = h5.indexing.read_indices(dataset, wanted, stored.dtype)
     elif stored.kind in zarr_store.KINDS:
         return zarr_store.read_values(stored, tuple(map(as_key, wanted)), is_orthogonal=True)
     else:

@@ -16,6 +16,7 @@ from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError, CqsaError, one_line
 from ...system.tables import grid_drawing, html_table
 from ...system.units import format_bytes
+from .. import h5
 from ..base.layout import MAX_FILE_RANK, NO_LAYOUT, Layout
 from ..base.placement import Indices
 from ..base.selection import select
@@ -170,10 +171,8 @@ class DiskArray:
             return select(self.shape, self.dtype, key, partial(read_wanted, self.stored, self.locking))
         if self.stored.kind in zarr_store.KINDS:
             return zarr_store.read_values(self.stored, key)
-        from ..h5.indexing import read_selection
-
         with opened_dataset(self.stored.path, self.locking, self.stored.name) as dataset:
-            elements = read_selection(dataset, key, self.stored.dtype, self.stored.shape)
+            elements = h5.indexing.read_selection(dataset, key, self.stored.dtype, self.stored.shape)
         return self._decoded(elements)
 
     def _mapped_values(self, key: Any) -> np.ndarray:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from .. import h5
 from ..boxes.copied import copied_if_costly
 from ..lookup.inspection import Locking
 from ..parts.boxes import JoinedBoxes, PlacedBoxes
@@ -39,7 +40,4 @@ def _open_elements(stored: StoredArray, locking: Locking) -> BoxSource:
         return PlacedBoxes(files, Gatherer(stored, files.unchanged_part, locking).read)
     if stored.offset is not None:
         return ContiguousBoxes(stored)
-    from ..h5.boxes import Hdf5Boxes
-    from ..h5.chunked import open_dataset
-
-    return Hdf5Boxes(open_dataset(stored, locking), stored, owns_file=True)
+    return h5.boxes.Hdf5Boxes(h5.chunked.open_dataset(stored, locking), stored, owns_file=True)

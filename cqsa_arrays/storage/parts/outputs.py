@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from ...system.errors import CqsaError
 from ...system.wording import Advice, Phrase
-from .. import flat
+from .. import flat, h5
 from ..base.signatures import is_hdf5
 from ..lookup.inspection import Locking, opened
 from ..metadata.coordinate_variable import plain_value
@@ -113,11 +113,8 @@ def _origin_of(path: str, locking: Locking, container: Callable[[str], str]) -> 
 
 
 def _attributes(path: str, locking: Locking) -> Mapping[str, Any]:
-    if is_hdf5(path):
-        from ..h5.lookalikes import lacks_attributes
-
-        if lacks_attributes(path, _ATTRIBUTES, locking):
-            return {}
+    if is_hdf5(path) and h5.lookalikes.lacks_attributes(path, _ATTRIBUTES, locking):
+        return {}
     header = flat.flat_file(path)
     if header is not None:
         return header.attributes

@@ -22,6 +22,7 @@ from ...system.errors import ArgumentError, as_storage_error
 from ...system.ordered import in_order, threads_for
 from ...system.units import format_bytes
 from ...system.wording import Choice, Phrase
+from .. import h5
 from ..base.dtypes import SUPPORTED, block_rows, copy_elements
 from ..base.layout import LAYOUTS, Layout, Shape4
 from ..base.rows import Rows
@@ -282,19 +283,16 @@ def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _R
     """Add the datasets to the file through h5py, chunk by chunk."""
     import h5py
 
-    from ..h5.attributes import write_attributes
-    from ..h5.create import stored_form
-
     require_room(path, spec.size_bytes)  # random numbers hardly shrink
     errors = as_storage_error(f"{path} cannot be written", kinds=(OSError, RuntimeError))
     with errors, h5py.File(path, "r+", locking=False) as file:  # no other process uses it yet
         for array in spec.arrays:
-            dtype, attributes = stored_form(array)
+            dtype, attributes = h5.create.stored_form(array)
             chunk = array.layout.order(_chunk_of(array, spec))
             dataset = file.create_dataset(
                 array.name, array.physical_shape, dtype, chunks=chunk, compression=spec.compression
             )
-            write_attributes(dataset, attributes)
+            h5.attributes.write_attributes(dataset, attributes)
             _write_chunks(dataset, array, spec, report)
         for name, target in links.items():
             file[name] = file[target]

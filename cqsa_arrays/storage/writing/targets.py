@@ -18,6 +18,7 @@ from ...scoring.ranges import Range
 from ...system.disks import has_free_space
 from ...system.errors import ArgumentError
 from ...system.platforms import host
+from .. import h5
 from ..base.dtypes import SLICE_BYTES
 from ..base.rawfile import RawFile
 from ..base.strides import compact_slices
@@ -214,16 +215,13 @@ class Hdf5Target(DiskTarget):
     """An h5py dataset."""
 
     def __init__(self, dataset: Any) -> None:
-        from ..h5.filters import missing_filters
-        from ..h5.stored import stored_dtype
-
         if dataset.shape is None:
             found = f"{dataset.name} without any elements"
             sentence = f"{dataset.name} has no elements"
             raise ArgumentError("out", found, "an array", "Create it with a shape.", sentence=sentence)
-        super().__init__(dataset, stored_dtype(dataset, "out"))
+        super().__init__(dataset, h5.stored.stored_dtype(dataset, "out"))
         self.chunks = dataset.chunks
-        self._missing_filters = missing_filters(dataset)
+        self._missing_filters = h5.filters.missing_filters(dataset)
         # A single chunk may stay in the cache, and must: in the format of HDF5 1.10 it has no index, and HDF5 reports a
         # wrong size for its stored bytes. Reading these would raise MemoryError, or overrun a buffer.
         self._has_one_chunk = self.chunks is not None and all(map(operator.le, self.shape, self.chunks))
@@ -246,9 +244,7 @@ class Hdf5Target(DiskTarget):
         return _hdf5_bytes(write_bytes, chunk_count)
 
     def lossy_filter(self) -> str | None:
-        from ..h5.filters import lossy_filter
-
-        return lossy_filter(self.array)
+        return h5.filters.lossy_filter(self.array)
 
     def require_space(self) -> None:
         """Refuse only if the need is certain. With a filter, its size is not known."""
@@ -400,11 +396,9 @@ def _reusable_bytes(file: Any) -> int:
 
 def _hdf5_bytes(write_bytes: int, chunk_count: int) -> int:
     """The memory that HDF5 takes besides a chunk cache."""
-    from ..h5.slabs import INDEX_ENTRY_BYTES
-
     if not chunk_count:
         return LIBRARY_BYTES + write_bytes
-    return LIBRARY_BYTES + HDF5_COPIES * write_bytes + min(MAX_INDEX_BYTES, INDEX_ENTRY_BYTES * chunk_count)
+    return LIBRARY_BYTES + HDF5_COPIES * write_bytes + min(MAX_INDEX_BYTES, h5.slabs.INDEX_ENTRY_BYTES * chunk_count)
 
 
 def is_on_disk(array: Any) -> bool:
