@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 
-from ..storage.base.kept_files import close_kept_files
+from ..storage.base.kept_files import stop_keeping_files
 from ..storage.base.output_names import PART_SUFFIX, PASSES_SUFFIX
 from ..storage.writing.path_limit import check_path_length
 from ..system.disks import is_in_use, mark_in_use
@@ -45,7 +45,7 @@ def temporary_folder(scratch: str) -> Iterator[str]:
         os.mkdir(folder)
         stack.callback(owner.close)  # NFS keeps an open file under another name
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        stack.callback(close_kept_files)
+        stack.callback(stop_keeping_files)  # NFS and Windows cannot remove them otherwise
         yield folder
 
 

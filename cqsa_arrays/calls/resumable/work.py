@@ -36,6 +36,7 @@ from ...durable.workers.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
 from ...storage import TokenSource, dataset_in
+from ...storage.base.kept_files import stop_keeping_files
 from ...storage.base.output_names import JOB_SUFFIX, PASSES_SUFFIX
 from ...storage.writing.output import require_output_space
 from ...storage.writing.partfile import check_target
@@ -140,6 +141,7 @@ class _Worker:
     def _wait(self, number: int, seconds: float, wait: Wait) -> None:
         """Sleep until pass ``number`` is over, for at most ``seconds``. Raises JobStopped if the run must stop."""
         self.stop.worked = True  # waiting counts against the time limit
+        stop_keeping_files()  # they hold locks
         until = time.monotonic() + seconds
         with stopped_by(self.stop.signals, self.stop):
             while time.monotonic() < until and not self._is_over(number):

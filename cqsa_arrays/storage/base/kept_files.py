@@ -42,13 +42,14 @@ class _Call:
         self.files: dict[str, _Kept] = {}
         self.facts: dict[Hashable, _Kept] = {}
         self.alike: dict[str, set[str]] = {}
+        self.is_stopped = False
         self.needed: Collection[str] | None = None
 
     def admits(self, path: str) -> bool:
         alike = self.alike.setdefault(_NUMBERS.sub("", path), set())
         if len(alike) < MAX_ALIKE and not _OF_JOB.search(path):
             alike.add(path)
-        return path in alike
+        return path in alike and not self.is_stopped
 
     def close(self, paths: Collection[str]) -> None:
         for path in list(paths):
@@ -95,9 +96,10 @@ def keeping_only(paths: Collection[str]) -> Iterator[None]:
         call.needed = earlier
 
 
-def close_kept_files() -> None:
-    """Close the files that this call keeps. Some systems cannot remove a file while it is open."""
+def stop_keeping_files() -> None:
+    """Close the files that this call keeps, and let it keep no more."""
     call = _CALLS.get(get_ident()) or _Call()
+    call.is_stopped = True
     call.close(call.files)
 
 

@@ -13,6 +13,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.errors import CqsaError
 from .. import h5
+from ..base.kept_files import stop_keeping_files
 from ..base.layout import MAX_FILE_RANK, NO_LAYOUT, Layout, file_rank_error
 from ..boxes.copied import copied_if_costly
 from ..boxes.records import recorded_layout
@@ -162,6 +163,7 @@ class Hdf5Dataset(Hdf5View):
         dataset = self.given
         if not (dataset and is_virtual(dataset)):
             return None
+        stop_keeping_files()  # as in ``flaw_of_sources``
         is_writable = dataset.file.mode != "r"
         if is_writable:
             dataset.file.flush()  # it may hold sources too, which are opened by name

@@ -17,7 +17,7 @@ from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.lazy_loading import preload
 from .. import flat, h5
 from ..base.dtypes import BFLOAT16
-from ..base.kept_files import remembered
+from ..base.kept_files import remembered, stop_keeping_files
 from ..base.layout import MAX_FILE_RANK, Layout, file_rank_error
 from ..base.placement import Placement, Virtual
 from ..base.signatures import is_hdf5
@@ -239,6 +239,7 @@ def flaw_of_sources(dataset: h5py.Dataset, visited: Sequence[str] = (), prefix: 
     """
     if has_variable_length(dataset.id) or not dataset.is_virtual:  # strings are refused for their type
         return None
+    stop_keeping_files()  # HDF5 opens the sources in the mode of ``dataset``, and fails if they are open in another
     path = h5.file_path.path_of(dataset.file)
     with h5.links.storage_errors(path):
         all_mappings = list(h5.virtual.mappings(dataset, path))

@@ -201,7 +201,7 @@ def open_file(
     label_by_reason = {array.stored.unreadable: array.stored.label for array in reversed(arrays.values())}
     for reason, label in label_by_reason.items():
         if reason is not None:
-            warnings.warn(one_line(f"{label} cannot be read: {reason}."), stacklevel=4)
+            warnings.warn(one_line(f"{label} cannot be read: {reason}."), stacklevel=5)
     return OpenedFile(files[0].path, arrays, layout, locking, follow_links, files, _mark_working_directory(first))
 
 
