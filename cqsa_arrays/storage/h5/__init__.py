@@ -1,4 +1,33 @@
 """Code that needs the HDF5 library: links, chunks, filters and new files.
 
-These modules import h5py, which is slow to load. Other modules import them only to open or create an HDF5 file.
+These modules import h5py, which is slow to load. So each is imported at its first use, as in ``h5.links.find``.
 """
+
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from ...system.lazy_loading import preload
+
+if TYPE_CHECKING:
+    from . import (
+        attributes,
+        boxes,
+        chunked,
+        create,
+        file_path,
+        filters,
+        growth,
+        indexing,
+        links,
+        lookalikes,
+        open_virtual,
+        slabs,
+        stored,
+        virtual,
+    )
+
+
+def __getattr__(name: str) -> ModuleType:
+    if name.startswith("_"):  # doctest and inspect probe such names
+        raise AttributeError(name)
+    return preload(f"{__name__}.{name}")

@@ -16,6 +16,7 @@ from ...system.library_internals import (
     pandas_contents,
     xarray_wrapped,
 )
+from .. import h5
 from ..metadata.conventions import library_of, owner_of_attributes
 
 # An array whose file is closed or gone cannot be traced. It raises an error when it is read.
@@ -74,13 +75,10 @@ def backing_datasets(array: Any) -> Iterator[Any]:
 
 
 def _datasets_of_netcdf(variable: Any) -> Iterator[Any]:
-    """Yield the dataset of a variable of netCDF4. That package hides its handles, so the file is opened again."""
-    from ..h5.links import H5PY_ERRORS
-    from ..h5.slabs import open_unlocked
-
-    with suppress(*H5PY_ERRORS):
+    """Yield the dataset of a variable of netCDF4."""
+    with suppress(*h5.links.H5PY_ERRORS):
         group = variable.group()
         path = group.filepath()
         if os.path.isfile(path):
-            with open_unlocked(path) as file:  # netCDF4 may hold the lock
+            with h5.slabs.open_beside_netcdf(path) as file:
                 yield from backing_datasets(file[group.path][variable.name])
