@@ -27,7 +27,7 @@ KEY_FETCH_ROWS = 6
 # The logarithm of a row, and the hidden pairs at the ends of its keys, take as long as merging this many bytes.
 ROW_OVERHEAD_BYTES = 100
 # The Numba kernel takes this many times as long as the vector kernel in float64.
-NUMBA_SLOWDOWN = 6
+NUMBA_SLOWDOWN = 2.5
 # If a key and its value are larger than this, a panel leaves the second-level cache, and pairs take longer.
 WIDE_ROW_BYTES = 16 << 10
 WIDE_SLOWDOWN = 1.5

@@ -22,7 +22,7 @@ SELECTION_SLOWDOWN = 1.3
 # A step takes Python this many times as long: it lists the runs of a window, and counts its pairs axis by axis.
 STEP_SLOWDOWN = 4
 # The Numba kernel takes this many times as long for a pair if each row has its own keys.
-PAIRED_SLOWDOWN = 3.5
+PAIRED_SLOWDOWN = 8
 
 
 class WindowCosts(NamedTuple):

@@ -15,6 +15,8 @@ from .platforms import host
 from .units import format_bytes
 
 CACHE_LINE_BYTES = 64
+# The heap of each thread may keep this much for the rest of the process.
+MAX_KEPT_HEAP_BYTES = 32 << 20
 
 
 def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
@@ -55,6 +57,14 @@ def heap_bytes(count: int) -> np.ndarray:
     buffer = np.empty(count + CACHE_LINE_BYTES, np.uint8)
     start = -buffer.ctypes.data % CACHE_LINE_BYTES
     return buffer[start : start + count]
+
+
+def keep_freed_heap(size_bytes: int) -> None:
+    """Let the C heap keep ``size_bytes`` of freed memory, for a loop whose temporaries would fault in every round.
+
+    glibc keeps twice the largest block that has been freed. This block is never touched.
+    """
+    np.empty(min(size_bytes, MAX_KEPT_HEAP_BYTES) // 2, np.uint8)
 
 
 def check_address_space(size_bytes: int) -> None:

@@ -13,7 +13,7 @@ from numba import njit
 
 from ...system.compiled import cached_on_disk, compile_by_calling
 from ...system.lazy_loading import once
-from .loops import FUSED, SEGMENT_DIM, SPAN, dot, squared_distance
+from .loops import FUSED, RUN, SEGMENT_DIM, SPAN, dot, squared_distance
 
 
 @cached_on_disk
@@ -52,15 +52,15 @@ def squared_distances(
 def weighted_sums(
     values: np.ndarray, indices: np.ndarray, weights: np.ndarray, visible: np.ndarray, acc: np.ndarray
 ) -> None:
-    """Write the sums of the weighted ``values`` to ``acc`` (spans, R, Dv), each of ``SPAN`` keys."""
-    for number, start in enumerate(range(0, indices.shape[1], SPAN)):
+    """Add the weighted ``values`` to ``acc`` (runs, R, Dv), which has a sum for every ``RUN`` keys."""
+    for start in range(0, indices.shape[1], SPAN):
         for i in range(len(weights)):
             for d in range(values.shape[1]):
                 total = 0.0
                 for j in range(start, min(start + SPAN, indices.shape[1])):
                     if visible[i, j]:
                         total += weights[i, j] * values[indices[i, j], d]
-                acc[number, i, d] = total
+                acc[start // RUN, i, d] += total
 
 
 @once

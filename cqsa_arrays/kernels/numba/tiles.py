@@ -10,12 +10,14 @@ from ...scoring.expressions.tree import depth_of
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition, grid_of
 from ...scoring.masking.diagonals import diagonals_of
-from ...system.arithmetic import ceil_div
 
 # Each side of a tile has at most this many elements, unless that leaves too few tokens to be worth merging.
 MAX_TILE_ELEMENTS = 1 << 17
 MIN_TILE_ROWS = 8
-MAX_TILE_ROWS = 32
+MAX_TILE_ROWS = 128
+# Tiles grow by this many rows at a time, as long as each thread gets a few of them.
+TILE_ROW_STEP = 32
+TILES_PER_THREAD = 4
 MIN_TILE_KEYS = 32
 MAX_TILE_KEYS = 1024
 # Bytes for each pair: its score, weight and boolean with the temporaries of a bias array; and those of a distance bias.
@@ -37,10 +39,12 @@ class GridTile(NamedTuple):
     width: int
 
 
-def tile_shape(head_dim: int, value_dim: int) -> tuple[int, int]:
-    """Return the numbers of rows and keys in a tile."""
+def tile_shape(rows: int, threads: int, head_dim: int, value_dim: int) -> tuple[int, int]:
+    """Return the numbers of rows and keys in a tile, if ``threads`` share ``rows``. Only its keys affect the bits."""
     tokens = MAX_TILE_ELEMENTS // max(1, head_dim + value_dim)
-    return min(MAX_TILE_ROWS, max(MIN_TILE_ROWS, tokens)), min(MAX_TILE_KEYS, max(MIN_TILE_KEYS, tokens))
+    steps = min(MAX_TILE_ROWS, tokens, rows // (TILES_PER_THREAD * threads)) // TILE_ROW_STEP
+    tile_rows = min(max(1, steps) * TILE_ROW_STEP, max(MIN_TILE_ROWS, tokens))
+    return tile_rows, min(MAX_TILE_KEYS, max(MIN_TILE_KEYS, tokens))
 
 
 def grid_tile_shape(mask: Mask, head_dim: int, value_dim: int) -> GridTile | None:
@@ -58,9 +62,9 @@ def grid_tile_shape(mask: Mask, head_dim: int, value_dim: int) -> GridTile | Non
     return GridTile(max(1, rows), layers, width)
 
 
-def thread_bytes(attention: Attention, rows: int, head_dim: int, value_dim: int) -> int:
-    """Return a bound on the memory that a thread allocates for query chunks of ``rows`` rows."""
-    tile_rows, keys = tile_shape(head_dim, value_dim)
+def thread_bytes(attention: Attention, rows: int, threads: int, head_dim: int, value_dim: int) -> int:
+    """Return a bound on the memory that each of the ``threads`` allocates for query chunks of ``rows`` rows."""
+    tile_rows, keys = tile_shape(rows, threads, head_dim, value_dim)
     mask = attention.mask
     grid_tile = grid_tile_shape(mask, head_dim, value_dim)
     if grid_tile:
@@ -75,9 +79,8 @@ def thread_bytes(attention: Attention, rows: int, head_dim: int, value_dim: int)
         per_pair += peak_bytes
     # Keys and then values, each also transposed.
     key_elements = 2 * keys * max(head_dim, value_dim)
-    # Queries; means and their temporaries, and the sums of the spans.
-    spans = ceil_div(keys, 256)
-    row_elements = rows * (2 * head_dim + (6 + spans) * value_dim)
+    # Queries; means and their temporaries, and the sums of a span.
+    row_elements = rows * (2 * head_dim + 7 * value_dim)
     if grid_tile:  # keys are read in place
         return rows * keys * (per_pair + _INDEX_BYTES) + 8 * row_elements + 128 * rows * grid_tile.layers
     return rows * keys * per_pair + 8 * (key_elements + row_elements) + 64 * rows * len(mask.layers)

@@ -131,7 +131,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         dtype = problem.compute_dtype
         dims = problem.head_dim, problem.value_dim
         if self.uses_numba:
-            size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, *dims))
+            size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, sizes.threads, *dims))
             return (Buffer("temporaries", "tiles of the kernel", MEMORY, (sizes.threads, size_bytes), "uint8"),)
         if is_symmetric(problem, sizes):
             quorum = sizes.query_heads, sizes.key_slots, min(sizes.key_chunk, problem.key_tokens)

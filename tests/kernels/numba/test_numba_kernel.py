@@ -16,6 +16,7 @@ from cqsa_arrays.calls import cpu_kernel
 from cqsa_arrays.cli import main
 from cqsa_arrays.kernels.cpu import code, descriptor, self_test
 from cqsa_arrays.kernels.numba import loops
+from cqsa_arrays.kernels.numba.tiles import tile_shape
 from cqsa_arrays.system.errors import KernelError
 
 NUMBA = cqsa.Options(kernel="numba")
@@ -127,6 +128,60 @@ def test_the_plan_counts_the_tiles(case):
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert plan.chosen.buffer("temporaries").size_bytes / 4 < peak < plan.memory_bytes
+
+
+@pytest.mark.parametrize("dims", [(3, 1), (3, 600), (600, 3)])
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_the_plan_counts_tall_tiles(dims, dtype):
+    rng = np.random.default_rng(1)
+    q, k, v = (rng.normal(size=(n, dim)).astype(dtype) for n, dim in ((600, dims[0]), (2100, dims[0]), (2100, dims[1])))
+    arguments = {"mask": cqsa.causal(1500), "options": cqsa.Options(kernel="numba", threads=1)}
+    plan = cqsa.plan(q, k, v, **arguments)
+    out = cqsa.attention(q, k, v, **arguments)
+    tracemalloc.start()
+    cqsa.attention(q, k, v, **arguments, out=out)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    counted = plan.chosen.buffer("temporaries").size_bytes
+    assert counted / 2 < peak < counted
+
+
+def scored_tiles(monkeypatch):
+    """Return a list that gets the rows and keys of each tile."""
+    shapes = []
+    products = loops.products
+    loops.load()
+    monkeypatch.setattr(loops, "products", lambda *arrays: (shapes.append(arrays[2].shape), products(*arrays)))
+    return shapes
+
+
+@pytest.mark.parametrize("dims", [(5, 3), (43, 41), (64, 64)])
+def test_the_bits_of_a_row_do_not_depend_on_its_tile(dims, monkeypatch):
+    rng = np.random.default_rng(2)
+    q, k, v = (rng.normal(size=(1203, dim)) for dim in (dims[0], *dims))
+    shapes = scored_tiles(monkeypatch)
+
+    def rows_from(first):
+        shapes.clear()
+        mask = cqsa.window(150, 21, offset=first)
+        out = cqsa.attention(q[first:], k, v, mask=mask, options=cqsa.Options(kernel="numba", threads=1))
+        return out, max(rows for rows, _ in shapes)
+
+    whole, tall = rows_from(0)
+    part, short = rows_from(1001)
+    assert tall > short
+    np.testing.assert_array_equal(part, whole[1001:])
+
+
+def test_a_narrow_window_scores_few_hidden_keys(monkeypatch):
+    x = np.random.default_rng(3).normal(size=(4000, 4))
+    shapes = scored_tiles(monkeypatch)
+    cqsa.attention(x, x, x, mask=cqsa.window(10, 10), options=NUMBA)
+    assert max(keys for _, keys in shapes) <= 3 * loops.SPAN
+
+
+def test_tall_tiles_leave_work_for_every_thread():
+    assert [tile_shape(1024, threads, 64, 64)[0] for threads in (1, 2, 4, 8, 64)] == [128, 128, 64, 32, 32]
 
 
 def test_a_job_keeps_its_kernel_and_its_bits(files, capsys):

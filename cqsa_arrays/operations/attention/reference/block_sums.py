@@ -23,6 +23,9 @@ MEASURE_TOKENS = 1024
 REPEAT_TOKENS = 4096
 """Number of consecutive keys among which equal ones are searched."""
 
+COMPILED_ROWS = 32
+"""Number of rows that the compiled loops take at once. They share the transposed keys and values."""
+
 # What is rounded on the way to a distance, beside its square: a difference, a factor, and their product.
 _ROUNDED_OF_DISTANCE = 4.0
 
