@@ -15,8 +15,8 @@ from ..calls.skipping import skipping
 from ..durable import Place, SavedLane
 from ..engine.missing_rows import MissingRows
 from ..engine.progress import ShareBar
-from ..operations.attention.reference.rows import LONG_PAIRS, ReferenceRows, reference_rows
-from ..operations.exact import finite
+from ..operations.attention.reference.rows import ReferenceRows, reference_rows
+from ..operations.exact import LONG_PAIRS, finite
 from ..planner import Problem
 from ..planner.kernel import NUMBA
 from ..planner.sample import HeadChoice

@@ -1,24 +1,31 @@
 """The Numba loops and threads agree with NumPy, little is read, and progress is shown."""
 
+import platform
+import threading
 from dataclasses import astuple
 
+import h5py
 import numpy as np
 import pytest
+from support.fresh_process import in_fresh_process
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.masks import checked_mask
 from cqsa_arrays.cli import main
 from cqsa_arrays.engine import progress
 from cqsa_arrays.kernels.numba import loops
+from cqsa_arrays.operations import exact
 from cqsa_arrays.operations.attention.reference import numba_sums
 from cqsa_arrays.operations.attention.reference import rows as reference
 from cqsa_arrays.operations.attention.reference.block_sums import BlockSums, Scores
 from cqsa_arrays.operations.attention.reference.numba_sums import NumbaSums, NumbaSumsAndBounds
+from cqsa_arrays.planner.sample import Sample
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.storage.base.rawfile import RawFile
+from cqsa_arrays.storage.sources.inputs import Inputs
 from cqsa_arrays.system import ordered
 
 KEYS = 2503
@@ -177,6 +184,79 @@ def test_each_row_of_a_window_reads_only_its_keys(window_output, monkeypatch):
 
     # Keys twice, values, the query, the output and its log-sum-exp. The samples that identify the inputs cancel.
     assert bytes_read(12) - bytes_read(2) == 10 * ((3 * 128 + 2) * 16 + 4)
+
+
+@pytest.mark.parametrize(
+    ("function", "inputs"),
+    [(cqsa.log_sum_exp, "qk"), (cqsa.column_sums, "qk"), (cqsa.attention_backward, "qkvg")],
+    ids=["log_sum_exp", "column_sums", "gradients"],
+)
+def test_sampled_rows_are_not_read_again_for_each_tile(function, inputs, monkeypatch, tmp_path):
+    sampled_reads = []
+    read_rows = exact.read_rows
+
+    def counted(source, batch, heads, rows):
+        if exact.as_run(rows) is None:
+            sampled_reads.append(source)
+        return read_rows(source, batch, heads, rows)
+
+    monkeypatch.setattr(exact, "read_rows", counted)
+    monkeypatch.setattr(exact, "TILE_PAIRS", 1 << 12)
+
+    def reads_for(tokens):
+        source = tmp_path / f"in{tokens}.h5"
+        out = tmp_path / f"out{tokens}.h5"
+        with h5py.File(source, "w") as file:
+            file.update(zip(inputs, np.random.default_rng(0).normal(size=(4, tokens, 3)), strict=False))
+        function(*(f"{source}:/{name}" for name in inputs), causal=True, out=out)
+        sampled_reads.clear()
+        assert cqsa.verify(out, rows=8).passed
+        return len(sampled_reads)
+
+    assert 0 < reads_for(200) == reads_for(3100)
+
+
+def test_threads_share_a_long_log_sum_exp_and_change_no_bit(monkeypatch):
+    rng = np.random.default_rng(0)
+    inputs = Inputs(q=Blocks(rng.normal(size=(1, 2, 20, 3))), k=Blocks(rng.normal(size=(1, 1, 40_000, 3))))
+    sample = Sample(inputs, Inputs(), Attention(Full(), Distance("gaussian")), np.arange, "float32", lambda _: None)
+    computing = set()
+    score_tile = exact.score_tile
+    monkeypatch.setattr(exact, "score_tile", lambda *call: computing.add(threading.get_ident()) or score_tile(*call))
+    monkeypatch.setattr(ordered, "processors", lambda: 3)
+    alone = exact.exact_lse(sample)
+    assert computing == {threading.get_ident()}
+    computing.clear()
+    monkeypatch.setattr(exact, "LONG_PAIRS", 0)
+    shared = exact.exact_lse(sample)
+    assert threading.get_ident() not in computing
+    np.testing.assert_equal(astuple(shared), astuple(alone))
+
+
+def page_faults_of_a_second_check():
+    import resource
+
+    rng = np.random.default_rng(0)
+    inputs = Inputs(q=Blocks(rng.normal(size=(1, 1, 256, 3))), k=Blocks(rng.normal(size=(1, 1, 20_000, 3))))
+    sample = Sample(inputs, Inputs(), Attention(Full(), Distance("gaussian")), np.arange, "float32", lambda _: None)
+    exact.exact_lse(sample)
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    exact.exact_lse(sample)
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other heaps have other rules")
+def test_the_temporaries_of_each_tile_do_not_fault_again():
+    assert in_fresh_process(page_faults_of_a_second_check, steady_heap=False) < 10_000  # 500 for each array of 20 tiles
+
+
+def test_the_first_rows_of_a_long_causal_check_use_the_compiled_bounds(monkeypatch):
+    monkeypatch.setattr(reference, "_ROWS_AT_ONCE", 2)
+    monkeypatch.setattr(reference, "_COMPILED_BOUNDS_PAIRS", 1000)
+    monkeypatch.setattr(BlockSums, "sizes", None)
+    x = Blocks(np.random.default_rng(0).normal(size=(1, 1, 1000, 3)))
+    rows = np.array([0, 1, 998, 999])
+    reference.reference_rows(x, x, x, rows, attention=Attention(Causal(0), PRODUCT), arithmetic="float32")
 
 
 def scored_blocks(mask, monkeypatch):

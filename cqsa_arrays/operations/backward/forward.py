@@ -45,7 +45,7 @@ from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.json_text import compact
 from ...system.wording import joined_words
-from ..exact import VisibleKeys, finite, read_tokens, score_tile
+from ..exact import VisibleKeys, finite, score_tile, tokens_of
 from .reduction import KeyGradients, SavedStatistics
 from .stale_forward import doubtful_inputs, rewritten_inputs
 
@@ -147,7 +147,7 @@ def _has_shape(forward: BlockStatistics, inputs: Inputs) -> bool:
 def _refuse_other_arrays(forward: BlockStatistics, inputs: Inputs, attention: Attention) -> None:
     """Raise ArgumentError if the last row of the first or the last head does not fit q, k and v, which are in RAM."""
     batches, heads, queries, dim = inputs.q.shape
-    _, key_heads, key_count, value_dim = inputs.v.shape
+    key_count, value_dim = inputs.v.shape[2:]
     stored = [inputs[name].innermost for name in "qkv"]
     if not all(isinstance(source, HostSource) for source in stored):
         return
@@ -159,9 +159,10 @@ def _refuse_other_arrays(forward: BlockStatistics, inputs: Inputs, attention: At
         errors = -np.append(1.0, forward.acc[row] / forward.l[row])  # of the sum of the weights, and of the output
         allowed = np.full(len(errors), 1e-30)
         seen = VisibleKeys(attention.mask, batch, head, np.array([queries - 1]), [Range(0, key_count)])
+        query = tokens_of(sample, batch, head, "q", seen.rows)
         for keys, *_ in seen.blocks(BLOCK_ELEMENTS // max(dim, value_dim)):
-            tile = score_tile(sample, batch, head, seen.rows, keys)
-            terms = np.insert(finite(read_tokens(inputs.v, batch, head * key_heads // heads, keys)), 0, 1, axis=1)
+            tile = score_tile(sample, batch, head, query, tokens_of(sample, batch, head, "k", keys))
+            terms = np.insert(finite(tile.keys.read("v")), 0, 1, axis=1)
             weights = np.exp(tile.scores[0] - lse)
             errors += weights @ terms
             largest_weights = np.exp(tile.scores[0] + tile.errors[0] + tolerance - lse)

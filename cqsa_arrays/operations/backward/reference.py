@@ -27,9 +27,11 @@ from ..exact import (
     max_queries,
     max_tokens,
     norms,
+    read_keys,
     read_tokens,
     score_tile,
     tiles_of_queries,
+    tokens_of,
     unit_roundoff,
 )
 from ..float_limits import OVERFLOW_MARGIN
@@ -163,10 +165,10 @@ def _add_head(
 
     for indices, tile in tiles_of_queries(sample, batch, head, queries):
         add_tile(indices, tile, of_keys=False)
-        sample.report_head(sampled, tile.keys[-1] / key_tokens / 2)
+        sample.report_head(sampled, tile.keys.numbers[-1] / key_tokens / 2)
     for indices, tile in _tiles_of_keys(sample, batch, head, keys):
         add_tile(indices, tile, of_keys=True)
-        sample.report_head(sampled, (1 + tile.queries[-1] / query_tokens) / 2)
+        sample.report_head(sampled, (1 + tile.queries.numbers[-1] / query_tokens) / 2)
 
 
 def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
@@ -176,19 +178,30 @@ def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> I
         mirrored = replace(grid, before=grid.after, after=grid.before)
         for part in Range(0, len(keys)).split(min(256, max_tokens(sample))):
             seeing = VisibleKeys(mirrored, batch, head, keys[part.slice], [Range(0, grid.cells)])
-            for queries, columns, _ in seeing.blocks(min(1024, max_queries(sample))):
-                indices = part.start + columns
-                yield indices, score_tile(sample, batch, head, queries, keys[indices])
+            chosen = tokens_of(sample, batch, head, "k", seeing.rows)
+            for numbers, columns, _ in seeing.blocks(min(1024, max_queries(sample))):
+                queries = tokens_of(sample, batch, head, "q", numbers, read_keys)
+                yield part.start + columns, score_tile(sample, batch, head, queries, chosen.part(columns))
         return
-    for rows in Range(0, sample.inputs.q.shape[2]).split(min(1024, max_queries(sample))):
-        intervals = key_intervals(sample.attention.mask, batch, head, np.arange(rows.start, rows.stop))
-        first, stop = np.searchsorted(keys, intervals[:, intervals[0] < intervals[1]])
-        # The running sum of interval starts minus interval stops counts the intervals that contain each key.
-        edges = np.bincount(first, minlength=len(keys) + 1) - np.bincount(stop, minlength=len(keys) + 1)
-        seen = np.flatnonzero(edges.cumsum())
-        for part in Range(0, len(seen)).split(min(256, max_tokens(sample))):
-            indices = seen[part.slice]
-            yield indices, score_tile(sample, batch, head, np.arange(rows.start, rows.stop), keys[indices])
+    for part in Range(0, len(keys)).split(max_tokens(sample)):
+        chosen = tokens_of(sample, batch, head, "k", keys[part.slice])
+        for rows in Range(0, sample.inputs.q.shape[2]).split(min(1024, max_queries(sample))):
+            numbers = np.arange(rows.start, rows.stop)
+            seen = _keys_in(key_intervals(sample.attention.mask, batch, head, numbers), chosen.numbers)
+            if not len(seen):
+                continue
+            queries = tokens_of(sample, batch, head, "q", numbers)
+            for tile in Range(0, len(seen)).split(256):
+                columns = seen[tile.slice]
+                yield part.start + columns, score_tile(sample, batch, head, queries, chosen.part(columns))
+
+
+def _keys_in(intervals: np.ndarray, keys: np.ndarray) -> np.ndarray:
+    """Return the indices of the ascending ``keys`` that lie in any of the ``intervals``."""
+    first, stop = np.searchsorted(keys, intervals[:, intervals[0] < intervals[1]])
+    # The running sum of interval starts minus interval stops counts the intervals that contain each key.
+    edges = np.bincount(first, minlength=len(keys) + 1) - np.bincount(stop, minlength=len(keys) + 1)
+    return np.flatnonzero(edges.cumsum())
 
 
 @np.errstate(all="ignore")

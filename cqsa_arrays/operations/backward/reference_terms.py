@@ -18,7 +18,6 @@ from ..exact import (
     finite,
     limits_of,
     norms,
-    read_tokens,
     unit_roundoff,
 )
 from ..float_limits import OVERFLOW_MARGIN, base_factors, base_underflow, split_errors
@@ -138,7 +137,7 @@ class TileTerms:
         """Return the tile's rows of an array. Only l may be absent, and is then 1."""
         if name not in self._arrays:
             return 1.0
-        return read_tokens(self._arrays[name], self._batch, self._head, self._tile.queries)
+        return self._tile.queries.read(name)
 
     def _visible(self, pairs: np.ndarray) -> np.ndarray:
         """Return ``pairs`` with 0 where they are hidden, and with a row for each owner of a sum."""
@@ -161,8 +160,7 @@ class TileTerms:
 
     def _products(self) -> _Products:
         grad = self._of_queries("grad_output")
-        key_head = self._head * self._arrays["v"].shape[1] // self._arrays["q"].shape[1]
-        v = read_tokens(self._arrays["v"], self._batch, key_head, self._tile.keys)
+        v = self._tile.keys.read("v")
         sizes = np.abs(grad) @ np.abs(v).T
         finite_sizes = sizes if np.isfinite(sizes).all() else np.abs(finite(grad)) @ np.abs(finite(v)).T
         return _Products(grad, v, grad @ v.T, sizes, finite_sizes, (grad * 0).sum(axis=1, keepdims=True))
@@ -206,7 +204,7 @@ class TileTerms:
         magnitudes = self._magnitudes(products, delta, slopes, range_of_values)
         delta_may_be_nan = np.zeros(delta.shape, bool)
         if doubts_delta and self._of_keys:
-            delta, delta_may_be_nan = exact_deltas(sample, self._batch, self._head, tile.queries, delta)
+            delta, delta_may_be_nan = exact_deltas(sample, self._batch, self._head, tile.queries.numbers, delta)
         differences = products.values - delta
         width = products.v.shape[1]
         # The error of the differences, by rounding and by underflow.
@@ -295,7 +293,9 @@ def _derivative_norms(owners: np.ndarray, partners: np.ndarray, widths: np.ndarr
 def _slopes(sample: Sample, head: int, tile: ScoreTile, unit: float) -> tuple[Any, Any]:
     """Return the derivatives of the scores by their products or squared distances, and bounds on their errors."""
     score = sample.attention.score
-    slopes = slopes_of(score, head, tile.base, tile.queries, tile.keys)
+    queries = tile.queries.numbers
+    keys = tile.keys.numbers
+    slopes = slopes_of(score, head, tile.base, queries, keys)
     formula = derivative(score.node, score.variable)  # a kernel evaluates this, and rounds each step
     if isinstance(formula, float):
         return slopes, 0.0
@@ -303,6 +303,6 @@ def _slopes(sample: Sample, head: int, tile: ScoreTile, unit: float) -> tuple[An
     if isinstance(score, DotProduct):
         sizes += np.abs(base_of(score, np.abs(tile.q), np.abs(tile.k)))
     sizes += base_underflow(score, tile.k, tile.base, limits_of(sample)) / unit
-    variables = {score.variable: tile.base, "query": tile.queries[:, None], "key": tile.keys, "head": head}
+    variables = {score.variable: tile.base, "query": queries[:, None], "key": keys, "head": head}
     _, slope_sizes = evaluate(formula, variables, {score.variable: sizes}, unit)
     return slopes, unit * slope_sizes

@@ -69,8 +69,8 @@ def _check_head(sample: Sample, sampled: SampledHead, rows: np.ndarray) -> _List
     best_dropped = np.full(len(rows), -np.inf)  # an upper bound, for the keys that overflow may drop
     # Find the exact score of each listed key, and the best of all other keys. A tile's keys ascend.
     for tile_rows, tile in tiles_of_queries(sample, batch, head, rows):
-        columns = np.searchsorted(tile.keys, listed[tile_rows]).clip(max=len(tile.keys) - 1)
-        row, place = np.nonzero(tile.keys[columns] == listed[tile_rows])
+        columns = np.searchsorted(tile.keys.numbers, listed[tile_rows]).clip(max=len(tile.keys.numbers) - 1)
+        row, place = np.nonzero(tile.keys.numbers[columns] == listed[tile_rows])
         listed_pairs = row, columns[row, place]
         scores[tile_rows[row], place] = tile.scores[listed_pairs]
         errors[tile_rows[row], place] = tile.errors[listed_pairs]
@@ -83,7 +83,7 @@ def _check_head(sample: Sample, sampled: SampledHead, rows: np.ndarray) -> _List
             upper = np.maximum(tile.scores + tile.errors, np.finfo(np.float64).min)
             upper = np.where(tile.overflows.may_drop, upper, -np.inf)
             best_dropped[tile_rows] = np.maximum(best_dropped[tile_rows], upper.max(axis=1))
-        sample.report_head(sampled, tile.keys[-1] / keys)
+        sample.report_head(sampled, tile.keys.numbers[-1] / keys)
 
     # The upper bound of a listed key must reach the lower bound of every later or unlisted key. The bounds are rounded
     # to the type of the arithmetic, because scores may overflow in it.

@@ -18,6 +18,7 @@ from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....storage.sources.pair_arrays import PairArray
 from ....system.blas import single_threaded_blas_here
+from ....system.maps import keep_freed_heap
 from ....system.ordered import in_order
 from ...exact import VisibleKeys, finite
 from ...float_limits import FloatLimits, score_overflows
@@ -28,6 +29,8 @@ from .rounding import SCORE_ERROR, ScoreRounding
 
 # Pairs for which a condition is evaluated at once, in 64-bit integers.
 _CONDITION_PAIRS = 1 << 16
+# The temporary arrays of a block, for each of its scores or each element of its keys.
+_TEMPORARY_BYTES = 64
 
 
 class _Sums(NamedTuple):
@@ -88,6 +91,8 @@ class HeadReference:
 
     def results(self) -> HeadResults:
         """Return the results, with the errors that a kernel may have."""
+        block_keys = min(self.block_tokens, int(self.seen.key_counts.max()))
+        keep_freed_heap(_TEMPORARY_BYTES * block_keys * max(self.steps.rows_at_once, self.queries.shape[2]))
         largest, repeats = self._first_sweep()
         shift = np.where(largest == -np.inf, 0.0, largest)  # -inf minus -inf would be NaN
         weight_sum = np.zeros(shift.shape)
