@@ -5,7 +5,7 @@ The references compute in float64, whose range is wider. They use this module to
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -114,7 +114,10 @@ def base_underflow(score: Score, keys: np.ndarray, base: np.ndarray, limits: Flo
     error = keys.shape[1] * largest_factor * limits.step
     if isinstance(score, DotProduct):  # a scaled query may be subnormal, too
         return error + (np.abs(_finite(keys)) * limits.step).sum(axis=1)
-    return 2 * np.minimum(error, _finite(base))  # twice, because the first order halves what a root can lose
+    errors = np.minimum(error, base)
+    errors[~np.isfinite(base)] = 0.0
+    errors *= 2  # because the first order halves what a root can lose
+    return errors
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -128,18 +131,23 @@ class ScoreOverflows:
     may_drop: np.ndarray
 
 
+def largest_magnitude(array: np.ndarray) -> float:
+    """Return ``abs(array).max()``, which may be NaN."""
+    return float(max(array.max(), -array.min()))
+
+
 @np.errstate(all="ignore")
 def score_overflows(
     score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray, scores: np.ndarray,
-    indices: Mapping[str, Any], limits: FloatLimits,
+    indices: Mapping[str, Any], limits: FloatLimits, largest: Callable[[np.ndarray], float] = largest_magnitude,
 ) -> ScoreOverflows | None:  # fmt: skip
     """Return the pairs that may overflow, or None if there are none.
 
     ``base`` and ``scores`` (..., R, n) belong to ``queries`` (..., R, D) and ``keys`` (n, D). ``indices`` are the
-    variables "query", "key" and "head" of a formula.
+    variables "query", "key" and "head" of a formula. ``largest`` may be a compiled ``largest_magnitude``.
     """
     if isinstance(score, DotProduct):
-        rises, falls = _overflowing_products(score, queries, keys, limits)
+        rises, falls = _overflowing_products(score, queries, keys, largest(keys), limits)
     else:
         rises, falls = np.False_, _overflowing_distances(score, keys.shape[1], base, limits)
     if score.formula is not None:
@@ -154,7 +162,7 @@ def score_overflows(
         falls = changes
     elif isinstance(score, DotProduct) and score.softcap is not None:  # the cap keeps only the sign, which may be wrong
         falls = rises | falls
-    if not max(scores.max(), -scores.min()) <= limits.largest:  # a bias may be as large as the type allows
+    if not largest(scores) <= limits.largest:  # a bias may be as large as the type allows
         rounded = scores.astype(np.float32 if limits.largest < np.finfo(np.float64).max else np.float64)
         rises = rises | (np.isfinite(scores) & (rounded == np.inf))
         falls = falls | (np.isfinite(scores) & (rounded == -np.inf))
@@ -165,7 +173,7 @@ def score_overflows(
 
 
 def _overflowing_products(
-    score: DotProduct, queries: np.ndarray, keys: np.ndarray, limits: FloatLimits
+    score: DotProduct, queries: np.ndarray, keys: np.ndarray, largest_key: float, limits: FloatLimits
 ) -> tuple[Any, Any]:
     """Return the pairs whose positive terms may add up to inf, and those whose negative terms may add up to -inf."""
     limit = limits.largest / OVERFLOW_MARGIN
@@ -173,7 +181,7 @@ def _overflowing_products(
     scale = max(abs(score.scale), 1.0) if limits.on_gpu else abs(score.scale)
     queries = scale * _finite(queries)
     largest_query = np.abs(queries).max()
-    if largest_query < limit and largest_query * max(keys.max(), -keys.min()) * keys.shape[1] < limit:
+    if largest_query < limit and largest_query * largest_key * keys.shape[1] < limit:
         return np.False_, np.False_
     queries = np.copysign(1.0, score.scale) * queries
     keys = _finite(keys)

@@ -142,8 +142,11 @@ def base_of(score: Score, queries: Array, keys: Array) -> Array:
         for row, key in product(np.ndindex(queries.shape[:-1]), range(0, len(keys), 8)):  # 8 keys stay in the cache
             total[row][key : key + 8] = np.square((queries[row] - keys[key : key + 8]) / widths).sum(axis=1)
         return total
+    terms = np.empty(total.shape)
     for d, width in enumerate(widths):
-        total += np.square((queries[..., d, None] - keys[:, d]) / width)
+        np.subtract(queries[..., d, None], np.ascontiguousarray(keys[:, d]), out=terms)
+        terms /= width
+        total += np.square(terms, out=terms)
     return total
 
 
@@ -171,8 +174,8 @@ def scores_of(
         variables = {"query": rows[:, None], "key": keys, "head": score.first_head + head[:, None, None]}
         scores, sizes = evaluate(score.formula, variables | {score.variable: base}, {score.variable: sizes}, unit)
     elif isinstance(score, Distance) and score.kind == "gaussian":
-        scores = -base / 2
-        sizes = sizes / 2
+        scores = -0.5 * base
+        sizes = 0.5 * sizes
     elif isinstance(score, Distance):  # Laplacian
         scores = -np.sqrt(base)
         sizes = np.where(base > 0, sizes / (-2 * scores) - scores, 0.0) if unit else 0.0

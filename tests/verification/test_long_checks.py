@@ -32,7 +32,7 @@ KEYS = 2503
 PRODUCT = DotProduct(0.7)
 OUTER_LOOPS = {
     "products", "squared_distances", "exponentials", "weighted_sums",
-    "product_sizes", "rounding_sums", "key_hashes", "has_repeats",
+    "product_sizes", "rounding_sums", "largest_of", "key_hashes", "has_repeats",
 }  # fmt: skip
 
 
@@ -114,8 +114,8 @@ def test_the_number_of_threads_changes_no_bit(monkeypatch):
     [
         (PRODUCT, False, {"products"}),
         (Distance("gaussian"), False, {"squared_distances"}),
-        (PRODUCT, True, {"products", "product_sizes", "rounding_sums", "key_hashes", "has_repeats"}),
-        (Distance("gaussian"), True, {"squared_distances", "rounding_sums", "key_hashes", "has_repeats"}),
+        (PRODUCT, True, {"products", "product_sizes", "rounding_sums", "largest_of", "key_hashes", "has_repeats"}),
+        (Distance("gaussian"), True, {"squared_distances", "rounding_sums", "largest_of", "key_hashes", "has_repeats"}),
     ],
 )
 def test_a_check_compiles_the_loops_that_it_runs_and_no_others(score, is_long, needed, monkeypatch):
@@ -162,6 +162,13 @@ def test_only_equal_float16_keys_count_as_repeats(steps, pair):
         keys[pair, 0] = 0.0, -0.0
     hashes = steps.hashes(keys)
     assert steps.has_repeats(hashes[4096:], hashes[:4096]) == bool(pair)
+
+
+@pytest.mark.parametrize("number", [0.0, -7.5, 5e-324, -np.inf, np.nan, -np.nan])
+def test_the_compiled_loop_finds_the_largest_magnitude(number):
+    array = np.zeros((3, 37))
+    array[1, 5] = number
+    np.testing.assert_equal(NumbaSumsAndBounds().largest(array), abs(number))
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from ....scoring.ranges import Range
 from ....scoring.scores.score import DotProduct, Score
 from ....system.maps import allocate
 from ...exact import finite
-from ...float_limits import ScoreOverflows
+from ...float_limits import ScoreOverflows, largest_magnitude
 from .rounding import PARTIAL_SUMS, ROUNDING, ScoreRounding
 
 MEASURE_TOKENS = 1024
@@ -102,6 +102,10 @@ class BlockSums(threading.local):
     ) -> None:  # fmt: skip
         """Add the keys to the empty ``rounding``. ``largest_value`` is ``abs(values).max()``, which may be NaN."""
         rounding.add(pairs.scores, pairs.sizes, weights, buckets, values)
+
+    def largest(self, array: np.ndarray) -> float:
+        """Return ``abs(array).max()``, which may be NaN."""
+        return largest_magnitude(array)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
         """Return a 64-bit hash of each of (n, D) keys, the same for equal keys."""

@@ -65,7 +65,9 @@ class ScoreRounding:
     ) -> None:
         """Add sums like those of ``add``, of values that each row has divided by one of the ``units``."""
         own_units = self._units[:, rows]
-        if not np.array_equal(own_units, units):
+        if not own_units.any():  # there is nothing to convert
+            self._units[:, rows] = units
+        elif not np.array_equal(own_units, units):
             common = np.maximum(own_units, units)
             own_factors = self._factors(own_units, common)
             self._sums[:, :, rows] *= own_factors

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -110,7 +110,10 @@ class HeadReference:
             for sums in block_sums:
                 rows = sums.rows
                 # The first axis counts ranges of keys. The error bound needs the running sum after each.
-                running = value_sum[:, rows] + sums.value_sums.cumsum(axis=0)
+                running = sums.value_sums
+                for earlier, later in pairwise(running):  # cumsum is slow along the first axis
+                    later[...] += earlier
+                running += value_sum[:, rows]
                 value_sum[:, rows] = running[-1]
                 weight_sum[:, rows] += sums.weight_sums
                 rounding.merge(sums.rounding, rows, running)
@@ -138,7 +141,7 @@ class HeadReference:
         buckets = np.empty(0, np.int64)
         if repeats:  # the top five bits of a key's hash choose its group and its sign
             buckets = (self.steps.hashes(keys) >> np.uint64(59)).astype(np.int64)
-        largest_value = float(max(values.max(), -values.min()))
+        largest_value = self.steps.largest(values)
         are_finite = np.isfinite(largest_value)
         finite_values = values if are_finite else finite(values)
         largest_finite = largest_value if are_finite else float(np.abs(finite_values).max())
@@ -239,7 +242,9 @@ class HeadReference:
             if unit:
                 heads = np.arange(self.heads.start, self.heads.stop)[:, None, None]
                 indices = {"query": self.seen.rows[rows, None], "key": tokens, "head": score.first_head + heads}
-                overflows = score_overflows(score, queries, keys, base, scores, indices, self.limits)
+                overflows = score_overflows(
+                    score, queries, keys, base, scores, indices, self.limits, self.steps.largest
+                )
             if visible is not None:
                 scores = np.where(visible, scores, -np.inf)
             yield rows, Scores(scores, sizes, visible, overflows)
