@@ -14,7 +14,7 @@ from ....scoring.ranges import Range
 from ....scoring.scores.score import DotProduct, Score
 from ....system.maps import allocate
 from ...exact import finite
-from ...float_limits import ScoreOverflows
+from ...float_limits import ScoreOverflows, largest_magnitude
 from .rounding import PARTIAL_SUMS, ROUNDING, ScoreRounding
 
 MEASURE_TOKENS = 1024
@@ -22,6 +22,9 @@ MEASURE_TOKENS = 1024
 
 REPEAT_TOKENS = 4096
 """Number of consecutive keys among which equal ones are searched."""
+
+COMPILED_ROWS = 32
+"""Number of rows that the compiled loops take at once. They share the transposed keys and values."""
 
 # What is rounded on the way to a distance, beside its square: a difference, a factor, and their product.
 _ROUNDED_OF_DISTANCE = 4.0
@@ -99,6 +102,10 @@ class BlockSums(threading.local):
     ) -> None:  # fmt: skip
         """Add the keys to the empty ``rounding``. ``largest_value`` is ``abs(values).max()``, which may be NaN."""
         rounding.add(pairs.scores, pairs.sizes, weights, buckets, values)
+
+    def largest(self, array: np.ndarray) -> float:
+        """Return ``abs(array).max()``, which may be NaN."""
+        return largest_magnitude(array)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
         """Return a 64-bit hash of each of (n, D) keys, the same for equal keys."""

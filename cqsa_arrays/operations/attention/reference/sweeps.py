@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -18,6 +18,7 @@ from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....storage.sources.pair_arrays import PairArray
 from ....system.blas import single_threaded_blas_here
+from ....system.maps import keep_freed_heap
 from ....system.ordered import in_order
 from ...exact import VisibleKeys, finite
 from ...float_limits import FloatLimits, score_overflows
@@ -28,6 +29,8 @@ from .rounding import SCORE_ERROR, ScoreRounding
 
 # Pairs for which a condition is evaluated at once, in 64-bit integers.
 _CONDITION_PAIRS = 1 << 16
+# The temporary arrays of a block, for each of its scores or each element of its keys.
+_TEMPORARY_BYTES = 64
 
 
 class _Sums(NamedTuple):
@@ -88,6 +91,8 @@ class HeadReference:
 
     def results(self) -> HeadResults:
         """Return the results, with the errors that a kernel may have."""
+        block_keys = min(self.block_tokens, int(self.seen.key_counts.max()))
+        keep_freed_heap(_TEMPORARY_BYTES * block_keys * max(self.steps.rows_at_once, self.queries.shape[2]))
         largest, repeats = self._first_sweep()
         shift = np.where(largest == -np.inf, 0.0, largest)  # -inf minus -inf would be NaN
         weight_sum = np.zeros(shift.shape)
@@ -105,7 +110,10 @@ class HeadReference:
             for sums in block_sums:
                 rows = sums.rows
                 # The first axis counts ranges of keys. The error bound needs the running sum after each.
-                running = value_sum[:, rows] + sums.value_sums.cumsum(axis=0)
+                running = sums.value_sums
+                for earlier, later in pairwise(running):  # cumsum is slow along the first axis
+                    later[...] += earlier
+                running += value_sum[:, rows]
                 value_sum[:, rows] = running[-1]
                 weight_sum[:, rows] += sums.weight_sums
                 rounding.merge(sums.rounding, rows, running)
@@ -133,7 +141,7 @@ class HeadReference:
         buckets = np.empty(0, np.int64)
         if repeats:  # the top five bits of a key's hash choose its group and its sign
             buckets = (self.steps.hashes(keys) >> np.uint64(59)).astype(np.int64)
-        largest_value = float(max(values.max(), -values.min()))
+        largest_value = self.steps.largest(values)
         are_finite = np.isfinite(largest_value)
         finite_values = values if are_finite else finite(values)
         largest_finite = largest_value if are_finite else float(np.abs(finite_values).max())
@@ -234,7 +242,9 @@ class HeadReference:
             if unit:
                 heads = np.arange(self.heads.start, self.heads.stop)[:, None, None]
                 indices = {"query": self.seen.rows[rows, None], "key": tokens, "head": score.first_head + heads}
-                overflows = score_overflows(score, queries, keys, base, scores, indices, self.limits)
+                overflows = score_overflows(
+                    score, queries, keys, base, scores, indices, self.limits, self.steps.largest
+                )
             if visible is not None:
                 scores = np.where(visible, scores, -np.inf)
             yield rows, Scores(scores, sizes, visible, overflows)
