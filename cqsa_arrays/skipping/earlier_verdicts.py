@@ -30,7 +30,7 @@ from .boxes import Level, Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .first_pass import FirstPass
 from .heads import array_of
-from .near_keys import Settings
+from .near_keys import Settings, was_sorted_by_segments
 from .near_masks import near_mask
 from .points import PointPass
 from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
@@ -51,11 +51,11 @@ def pass_for(first: FirstPass, stored: object) -> FirstPass:
     """Return the pass that can repeat a job's ``stored`` verdict. A record of version 1 has no entry "version"."""
     if not isinstance(stored, dict):
         return first
+    first = replace(first, by_segments=was_sorted_by_segments(stored))
     if "version" in stored:
-        return replace(first, repeated_version=stored["version"]) if type(stored["version"]) is int else first
+        return first
     if isinstance(first.attention.mask, Condition) or first.visibility.has_weights or first.attention.score.formula:
         return first  # version 1 could not skip here, so the job belongs to another call
-    first = replace(first, repeated_version=1)
     pass_class = _FirstPoints if isinstance(first, PointPass) else _FirstWindows
     return pass_class(**{field.name: getattr(first, field.name) for field in fields(first)})
 

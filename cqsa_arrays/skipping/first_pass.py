@@ -115,7 +115,7 @@ class FirstPass(ABC):
     break_even: float = 1.0
     expected_runs: int = 1  # how often the plan will run; every run gains from this one pass
     spread_bits: np.ndarray | None = None
-    repeated_version: int | None = None  # that of the job whose verdict it repeats
+    by_segments: bool | None = None  # whether the job whose verdict it repeats has sorted its points by segments
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""

@@ -34,6 +34,8 @@ MAX_LEAVES = 1 << 19
 # These set how many keys make a leaf worth a second search; see ``NearKeySearch._costly_keys``.
 COSTLY_KEYS = 512
 COSTLY_KEYS_PER_RANK = 16
+# The last parameter of a search whose points are sorted by their segments.
+BY_SEGMENTS = -1
 
 
 def first_leaf(query_tokens: int, *, on_gpu: bool, is_halved: bool) -> int:
@@ -49,24 +51,34 @@ def max_leaf(query_tokens: int, key_tokens: int) -> int:
     return max(CPU_LEAF, GPU_LEAF, min(query_tokens, key_tokens))
 
 
+def was_sorted_by_segments(stored: Mapping[str, Any]) -> bool:
+    """Whether a job's ``stored`` verdict says so. It may be any record."""
+    parameters = stored.get("parameters")
+    return stored.get("method") == SORTED and isinstance(parameters, list) and parameters[-1:] == [BY_SEGMENTS]
+
+
 class Settings(NamedTuple):
     """The choices that determine a search. A job's record stores them.
 
     ``sorts``: the points are sorted in space. ``leaf``: the number of queries that share a search. ``probes``: a query
-    finds its floor by measuring single keys, not boxes.
+    finds its floor by measuring single keys, not boxes. ``by_segments``: the points are sorted by their segments,
+    which a small budget may rule out.
     """
 
     sorts: bool
     leaf: int
     probes: bool
+    by_segments: bool = False
 
     @classmethod
     def from_record(cls, stored: Mapping[str, Any]) -> Settings | None:
-        leaf, *probes = stored["parameters"]
+        leaf, *others = stored["parameters"]
+        by_segments = was_sorted_by_segments(stored)
+        probes = others[:-1] if by_segments else others
         is_known = (stored.get("method"), *probes) in ((SORTED, PROBES), (SORTED,), (STORED,))
         if not (is_known and CPU_LEAF // 2 <= leaf <= CPU_LEAF * MAX_TOKENS):
             return None
-        return cls(stored["method"] == SORTED, leaf, bool(probes))
+        return cls(stored["method"] == SORTED, leaf, bool(probes), by_segments)
 
     @property
     def method(self) -> str:
@@ -74,7 +86,8 @@ class Settings(NamedTuple):
 
     @property
     def parameters(self) -> tuple[int, ...]:
-        return (self.leaf, PROBES) if self.probes else (self.leaf,)
+        parameters = (self.leaf, PROBES) if self.probes else (self.leaf,)
+        return (*parameters, BY_SEGMENTS) if self.by_segments else parameters
 
     @property
     def cell(self) -> int:

@@ -14,7 +14,6 @@ from .segment_finder import FINDING_BYTES, SegmentFinder
 from .segments import Segments
 from .sortable_mask import SortableMask
 from .sorting import MAX_TOKENS, Sorting
-from .verdict import FIRST_VERSION_WITH_SEGMENTS, VERSION
 from .visibility import Visibility
 
 # The sorted inputs and the mask leave one reserved share to temporary arrays, and one to the plan.
@@ -27,8 +26,8 @@ ONE_CALL_FOR_EACH = "Make one call for each head and batch entry"
 class Ordering:
     """What the mask, the tables and the budget allow. Only if it ``may_sort`` does the kernel accept another order.
 
-    The sorted inputs and the mask may take ``room_bytes``, and the work of sorting ``peak_room_bytes``. A job of a
-    ``repeated_version`` is sorted as that version did.
+    The sorted inputs and the mask may take ``room_bytes``, and the work of sorting ``peak_room_bytes``. A job that
+    has begun says whether it sorts ``by_segments``. For a new call that is None, and the budget decides.
     """
 
     queries: Side
@@ -41,7 +40,7 @@ class Ordering:
     peak_room_bytes: int
     resources: Resources
     scratch: str | None
-    repeated_version: int | None
+    by_segments: bool | None
 
     @property
     def q_is_k(self) -> bool:
@@ -80,7 +79,7 @@ class Ordering:
 
     @lazy_attribute
     def may_have_segments(self) -> bool:
-        if not self.may_sort or (self.repeated_version or VERSION) < FIRST_VERSION_WITH_SEGMENTS:
+        if not self.may_sort or self.by_segments is False:
             return False
         if self.plain_mask.is_separable:
             return self.keys.tables is not None and self.segment_finder.labels is not None
@@ -90,7 +89,7 @@ class Ordering:
     def lacks_room_for_segments(self) -> bool:
         """Whether the budget is too small to look for segments. A job that has found them finds them again."""
         needed_bytes = FINDING_BYTES * max(self.queries.tokens, self.keys.tokens)
-        return needed_bytes > self.room_bytes and self.may_have_segments and self.repeated_version is None
+        return needed_bytes > self.room_bytes and self.may_have_segments and self.by_segments is None
 
     @property
     def sorts(self) -> bool:

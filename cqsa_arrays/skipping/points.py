@@ -243,7 +243,9 @@ class PointPass(FirstPass):
         if why_unsorted is not None:
             self._require_stored_order(why_unsorted)
         sorts = why_unsorted is None
-        return shared._search(Settings(sorts, self._first_leaf, probes=sorts and self._can_afford_probes))
+        probes = sorts and self._can_afford_probes
+        by_segments = sorts and shared._ordering.segments is not None
+        return shared._search(Settings(sorts, self._first_leaf, probes, by_segments))
 
     @property
     def _first_leaf(self) -> int:
@@ -283,6 +285,8 @@ class PointPass(FirstPass):
         if settings is None or not has_checksum:
             return None
         shared = self._with_shared_points
+        if settings.by_segments != (shared._ordering.segments is not None):
+            return None
         sorted_sides = shared._sorting.sides if settings.sorts else ()
         slots = slot_count(shared._ordering.segments)
         findings = Findings.read(findings_path, stored["checksum"], sorted_sides, slots, len(self.queries.heads))
@@ -358,7 +362,7 @@ class PointPass(FirstPass):
             peak_room_bytes=int(self.room_bytes * (1 - RESERVED_SHARE)),  # the plan's share is still free
             resources=self.resources,
             scratch=self.scratch,
-            repeated_version=self.repeated_version,
+            by_segments=self.by_segments,
         )
 
     @property

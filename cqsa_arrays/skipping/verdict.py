@@ -16,9 +16,8 @@ WINDOW, STORED, SORTED = "window", "stored", "sorted"
 VERSION = 4
 # From this version on, a job stores all that its mask is made of: its windows, or the findings of its search.
 FIRST_STORED_VERSION = 2
-# From these versions on, the gaps depend on the values, and points are sorted by their segments.
+# From this version on, the gaps depend on the values.
 FIRST_VERSION_WITH_VALUES = 3
-FIRST_VERSION_WITH_SEGMENTS = 4
 
 
 class Relevance(NamedTuple):
@@ -66,7 +65,7 @@ class Verdict:
     """The result of a first pass: the mask of the ``live`` pairs, which replaces the one the caller ``asked`` for.
 
     ``method`` and ``parameters`` are enough to make the same mask again. The parameters of a window are its reaches.
-    Those of a search for points are the size of a leaf and any probes; the ``checksum`` of its ``findings`` shows
+    Those of a search for points are its ``Settings``; the ``checksum`` of its ``findings`` shows
     whether a repeated search has found the same. ``held_bytes`` is the memory of the mask, the order and the sorted
     inputs.
 

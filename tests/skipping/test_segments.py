@@ -8,7 +8,7 @@ from support.nan_keys import allow_nan_keys
 from test_random_calls import OPERATIONS, assert_same, spoil
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import points
+from cqsa_arrays.skipping import ordering, points
 from cqsa_arrays.verification.partial import verify_partial
 
 NARROW = cqsa.gaussian(0.002)
@@ -246,3 +246,34 @@ def test_a_stopped_job_resumes_with_the_same_bits(verdicts, tmp_path, rule, lose
     )
     with h5py.File(out) as file:
         np.testing.assert_array_equal(file["out"], np.asarray(unbroken))
+
+
+def stop_at_once(x, out, **keywords):
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.log_sum_exp(x, x, out=out, options=cqsa.Options(durable=True, lanes=3, max_time=1e-9), **keywords)
+
+
+@pytest.mark.parametrize("has_room_at_first", [False, True])
+def test_a_job_keeps_its_order_whether_or_not_the_budget_has_room_for_labels(
+    verdicts, monkeypatch, tmp_path, has_room_at_first
+):
+    rng = np.random.default_rng(4)
+    x = rng.random((3000, 2))
+    score = labelled(lambda s, a, b: LABEL_FORMULAS["where"](s, a == b), cqsa.table(rng.integers(4, size=3000)))
+    out = str(tmp_path / "out.h5")
+    monkeypatch.setattr(ordering, "FINDING_BYTES", 0 if has_room_at_first else 1 << 40)
+    stop_at_once(x, out, score=score)
+    assert skipped(verdicts, "sorted")
+    monkeypatch.setattr(ordering, "FINDING_BYTES", 1 << 40 if has_room_at_first else 0)
+    sums = cqsa.log_sum_exp(x, x, score=score, out=out, options=cqsa.Options(durable=True, lanes=3))
+    np.testing.assert_allclose(sums, np.logaddexp.reduce(dense_scores(score, x, x), axis=1), 1e-10, 1e-10)
+
+
+@pytest.mark.parametrize("counts", [(4, 7), (7, 4), (4, 1), (1, 4)])
+def test_a_job_refuses_a_call_with_other_segments(verdicts, tmp_path, counts):
+    x = np.random.default_rng(5).random((3000, 2))
+    first, second = (cqsa.segments(np.arange(3000) * count // 3000) for count in counts)
+    out = str(tmp_path / "out.h5")
+    stop_at_once(x, out, score=NARROW, mask=first)
+    with pytest.raises(cqsa.CqsaError, match="mask"):
+        cqsa.log_sum_exp(x, x, score=NARROW, mask=second, out=out, options=cqsa.Options(durable=True, lanes=3))
