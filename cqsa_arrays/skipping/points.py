@@ -25,7 +25,7 @@ from .boxes import MAX_NODES, Tree
 from .decay import nan_has_no_weight
 from .errors import NoRoomToSkip, NoSkipping
 from .findings import Findings
-from .first_pass import RESERVED_SHARE, TOO_SMALL, FirstPass, pair_flops
+from .first_pass import MAX_LAYERS, RESERVED_SHARE, TOO_SMALL, FirstPass, pair_flops
 from .heads import array_of
 from .near_keys import Arranged, NearKeySearch, Settings, first_leaf, max_leaf
 from .near_masks import near_mask, other_segments, sorted_intervals
@@ -38,6 +38,7 @@ from .sample import Sample
 from .search import PROBES
 from .segments import Segments
 from .sorting import Sorting
+from .stored_order import is_in_spatial_order
 from .verdict import FIRST_VERSION_WITH_VALUES, VERSION, Verdict
 
 # Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
@@ -51,6 +52,8 @@ STORED_RUN_BYTES = 4
 # The pass is made if a sample finds MIN_FAR_SHARE of the pairs negligible, in at least MIN_HEAD_SHARE of the heads.
 MIN_FAR_SHARE = 0.5
 MIN_HEAD_SHARE = 0.25
+# If heads are so small that a sample adds much to their time, at most this many are sampled.
+MAX_SMALL_HEADS = 3
 # No sample is taken if all pairs take as long as this many passes: a useless one adds at most a hundredth.
 UNSAMPLED_PASSES = 100
 # The ``looseness`` of a sample, by the passes that take as long as all pairs. The smaller a call, the more a useless
@@ -72,8 +75,6 @@ UNLIMITED_RUNS = 2**62
 AMPLE_RUNS = 8
 # Tokens without bounds are a cause of a slow call if they are more than this share.
 MAX_SPECIAL_SHARE = 0.2
-# Sorting and searching a segment takes this many operations, besides those for its tokens.
-SEARCH_FLOPS = 1e8
 
 
 class PointPass(FirstPass):
@@ -81,6 +82,9 @@ class PointPass(FirstPass):
 
     def check_shapes(self) -> None:
         super().check_shapes()
+        saved_by_symmetry = (1 - self.break_even) * self._pairs
+        if not self._takes_as_long_as(1) and not self._saves(saved_by_symmetry):
+            raise NoSkipping(TOO_SMALL)
         if not np.isfinite(self._factors).all():
             raise NoSkipping("the bandwidth is so small that its inverse overflows")
         if (
@@ -93,22 +97,26 @@ class PointPass(FirstPass):
         if not self._ordering.plain_mask.is_separable and not self._ordering.may_have_segments:
             self._require_few_layers()
 
-    def _check_segments(self, segments: Segments) -> None:
-        """Check that the time for searching each of the ``segments`` by itself still leaves a gain."""
-        if segments.are_inverse or segments.score is not None:
-            return
-        searches = sum(int(segments.are_searched(entry).sum()) for entry, _ in self.queries.heads)
-        if not searches or not self._saves(searches * SEARCH_FLOPS / self._pair_flops):
-            raise NoSkipping(TOO_SMALL)
-
     def _check_sample(self) -> None:
         if self._takes_as_long_as(UNSAMPLED_PASSES):
             return
         if not self.seems_sparse():
             raise NoSkipping("in a sample of the points, too few keys are provably negligible")
-        if self._ordering.segments is not None:
-            self._check_segments(self._ordering.segments)
         self._check_order()
+        if not self._saves(self._least_pairs):
+            raise NoSkipping(TOO_SMALL)
+
+    @property
+    def _least_pairs(self) -> float:
+        """The cost that remains if the search succeeds, in pairs."""
+        ordering = self._with_shared_points._ordering
+        segments = ordering.segments
+        if segments is not None and not segments.are_inverse and segments.score is None:
+            return sum(segments.least_pairs(entry) for entry, _ in self.queries.heads)
+        # The sample ignores a window, which may hide all that it finds far. So the pass must be cheap even if it fails.
+        if not ordering.sorts and ordering.mask.depends_on_rows and not self._takes_as_long_as(1):
+            return self._pairs
+        return 0
 
     def _check_order(self) -> None:
         """Check that the points can be sorted, or that a sample finds those near that follow each other."""
@@ -175,9 +183,12 @@ class PointPass(FirstPass):
 
     def _has_far_pairs(self, far_share: Callable[[Sample, Head], float]) -> bool:
         """Whether the ``far_share`` of negligible pairs is large enough in the samples of enough heads."""
-        needed_heads = MIN_HEAD_SHARE * len(self.queries.heads)
+        heads = self.queries.heads
+        if not self._takes_as_long_as(1):
+            heads = heads[:: math.ceil(len(heads) / MAX_SMALL_HEADS)]
+        needed_heads = MIN_HEAD_SHARE * len(heads)
         sparse_heads = 0
-        for head in self.queries.heads:
+        for head in heads:
             if far_share(self._sample(head), head) >= MIN_FAR_SHARE:
                 sparse_heads += 1
             if sparse_heads >= needed_heads:
@@ -197,7 +208,16 @@ class PointPass(FirstPass):
             looseness=self._looseness,
             is_cautious=is_small and self._may_probe,
             resources=self.resources,
+            segments=self._segments_of_intervals,
         )
+
+    @property
+    def _segments_of_intervals(self) -> Segments | None:
+        """The segments, if a call that does not skip would compute only the pairs within them."""
+        segments = self._ordering.segments
+        if segments is None or segments.are_inverse or segments.score is not None:
+            return None
+        return segments if self.visibility.compared_ids is None else None
 
     @property
     def _looseness(self) -> float:
@@ -242,10 +262,24 @@ class PointPass(FirstPass):
         why_unsorted = shared._ordering.why_inputs_are_unsorted
         if why_unsorted is not None:
             self._require_stored_order(why_unsorted)
-        sorts = why_unsorted is None
+        sorts = why_unsorted is None and not shared._gains_nothing_by_sorting
         probes = sorts and self._can_afford_probes
         by_segments = sorts and shared._ordering.segments is not None
         return shared._search(Settings(sorts, self._first_leaf, probes, by_segments))
+
+    @property
+    def _gains_nothing_by_sorting(self) -> bool:
+        """Whether the mask has segments that a search can follow in stored order, and that order is as good."""
+        segments = self._ordering.segments
+        if segments is None or segments.score is not None:
+            return False
+        if self.visibility.compared_ids is not None or len(self.visibility.intervals.layers) > MAX_LAYERS:
+            return False
+        return all(
+            is_in_spatial_order(side, head, segments, self._factors, self.resources)
+            for side in self._sorting.sides
+            for head in side.heads
+        )
 
     @property
     def _first_leaf(self) -> int:

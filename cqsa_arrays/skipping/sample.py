@@ -17,6 +17,7 @@ from ..system.arithmetic import ceil_div
 from .decay import DistanceRounding, decay_of
 from .first_pass import SAMPLE_POINTS
 from .reading import MIN_SLICE_BYTES, Head, Resources, Side, each_block, key_head_of, read_block
+from .segments import Segments
 from .spatial_order import CELL
 from .tiers import MAX_DIM
 from .visibility import Visibility
@@ -44,6 +45,7 @@ class Sample:
     times the spacing of the keys, or times that distance itself if it is smaller. The caller chooses this factor: the
     larger it is, the less likely a search seems to pay. If the sample ``is_cautious``, it counts only keys that
     are far beyond the reach of a query. A sample ``by_scores`` does not ask whether bounds can prove what it finds.
+    If there are ``segments``, it is taken from a typical one, because no pair between them can be saved.
     """
 
     queries: Side
@@ -55,6 +57,7 @@ class Sample:
     looseness: float
     is_cautious: bool
     resources: Resources
+    segments: Segments | None = None
     by_scores: bool = False
 
     @np.errstate(all="ignore")
@@ -173,17 +176,28 @@ class Sample:
         rows, keys = self.visibility.extent(self.visibility.intervals.of(*head))
         if not len(rows):
             return np.zeros(1, np.intp), np.zeros(1, np.intp)
+        key_tokens = self._tokens_to_sample("key", head, keys)
+        query_tokens = self._tokens_to_sample("query", head, rows)
         steps = np.arange(SAMPLE_POINTS)
-        first_key, key_stop = keys[0, 0], keys[-1, 1]
-        first_row, row_stop = rows[0, 0], rows[-1, 1]
-        key_places = first_key + steps * (key_stop - first_key) // SAMPLE_POINTS
-        query_places = first_row + (2 * steps[::2] + 1) * (row_stop - first_row) // (2 * SAMPLE_POINTS)
+        key_steps = steps * len(key_tokens) // SAMPLE_POINTS
+        query_steps = (2 * steps[::2] + 1) * len(query_tokens) // (2 * SAMPLE_POINTS)
+        key_places = np.array([key_tokens[step] for step in key_steps.tolist()])
+        query_places = np.array([query_tokens[step] for step in query_steps.tolist()])
         if self.visibility.has_weights:
             key_places = _spread_among(self.visibility.visible_keys(head), key_places)
         shown = self.visibility.shown_queries(head).flags
         if shown is not None:
             query_places = _spread_among(shown, query_places)
         return key_places, query_places
+
+    def _tokens_to_sample(self, axis: str, head: Head, runs: np.ndarray) -> range | np.ndarray:
+        """Return the tokens of a typical segment, or else all from the first of the ``runs`` to the last."""
+        if self.segments is not None:
+            entry, _ = head
+            members = np.flatnonzero(self.segments.of_tokens(axis, entry) == self.segments.typical(entry))
+            if len(members):
+                return members
+        return range(runs[0, 0], runs[-1, 1])
 
     def _squares(self, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
         squares = np.empty((len(queries), len(keys)))

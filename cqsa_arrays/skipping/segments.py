@@ -15,8 +15,10 @@ from ..scoring.scores.score import Distance
 from ..system.caches import lazy_attribute
 
 ID_BYTES = 4
-# A segment with fewer pairs is neither sorted nor searched, because that would take far longer than its pairs.
-MIN_SEARCHED_PAIRS = 1 << 17
+# A search of a segment takes about as long as this many pairs, so smaller segments are neither sorted nor searched.
+MIN_SEARCHED_PAIRS = 1 << 21
+# The pairs of a score that compares labels take longer.
+MIN_SEARCHED_LABEL_PAIRS = 1 << 17
 # The findings have 256 bytes for each segment, and the order has no bits for more segments.
 MIN_MEAN_TOKENS = 4
 MAX_SEGMENTS = 1 << 19
@@ -51,13 +53,26 @@ class Segments:
         return ids[entry % len(ids)]
 
     @lazy_attribute
-    def _are_large(self) -> np.ndarray:
-        pairs = [pairs_of_each(*ids, self.count) for ids in zip(self.queries, self.keys, strict=True)]
-        return np.array(pairs) >= MIN_SEARCHED_PAIRS
+    def _pairs(self) -> np.ndarray:
+        return np.array([pairs_of_each(*ids, self.count) for ids in zip(self.queries, self.keys, strict=True)])
+
+    def pairs(self, entry: int) -> np.ndarray:
+        """Return the pairs within each segment of a batch entry."""
+        return self._pairs[entry % len(self.queries)]
 
     def are_searched(self, entry: int) -> np.ndarray:
         """Return whether each segment of a batch entry is worth a search."""
-        return self._are_large[entry % len(self.queries)]
+        return self.pairs(entry) >= (MIN_SEARCHED_PAIRS if self.score is None else MIN_SEARCHED_LABEL_PAIRS)
+
+    def least_pairs(self, entry: int) -> int:
+        """Return the pairs of the segments of a mask that are not searched, and as many as the searches take."""
+        return int(np.minimum(self.pairs(entry), MIN_SEARCHED_PAIRS).sum())
+
+    def typical(self, entry: int) -> int:
+        """Return a segment of a batch entry, such that half of the pairs lie in segments that are no larger."""
+        by_size = self.pairs(entry).argsort(kind="stable")
+        totals = self.pairs(entry)[by_size].cumsum()
+        return int(by_size[totals.searchsorted(totals[-1] / 2)])
 
 
 class HiddenSegments(NamedTuple):

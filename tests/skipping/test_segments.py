@@ -8,7 +8,7 @@ from support.nan_keys import allow_nan_keys
 from test_random_calls import OPERATIONS, assert_same, spoil
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import ordering, points
+from cqsa_arrays.skipping import near_keys, ordering, points
 from cqsa_arrays.verification.partial import verify_partial
 
 NARROW = cqsa.gaussian(0.002)
@@ -277,3 +277,56 @@ def test_a_job_refuses_a_call_with_other_segments(verdicts, tmp_path, counts):
     stop_at_once(x, out, score=NARROW, mask=first)
     with pytest.raises(cqsa.CqsaError, match="mask"):
         cqsa.log_sum_exp(x, x, score=NARROW, mask=second, out=out, options=cqsa.Options(durable=True, lanes=3))
+
+
+def first_passes(monkeypatch):
+    """Return a list that gets the method of each search, and the number of its trees. All limits are the real ones."""
+    found = []
+    trees = []
+    search = near_keys.NearKeySearch._search
+    runs = near_keys.NearKeySearch.runs
+
+    def counted_search(self, *arguments, **keywords):
+        trees.append(self)
+        return search(self, *arguments, **keywords)
+
+    def recorded_runs(self, max_runs):
+        trees.clear()
+        result = runs(self, max_runs)
+        found.append((self.settings.method, len(trees)))
+        return result
+
+    monkeypatch.setattr(near_keys.NearKeySearch, "_search", counted_search)
+    monkeypatch.setattr(near_keys.NearKeySearch, "runs", recorded_runs)
+    return found
+
+
+def test_no_search_begins_if_the_mask_hides_all_distant_pairs(monkeypatch):
+    found = first_passes(monkeypatch)
+    ids = np.arange(24_000) // 3000
+    x = np.random.default_rng(6).random((len(ids), 2)) + 10 * ids[:, None]
+    cqsa.log_sum_exp(x, x, score=cqsa.gaussian(0.5), mask=cqsa.segments(ids))
+    times = np.arange(40_000.0)[:, None]
+    cqsa.log_sum_exp(times, times, score=cqsa.gaussian(500), mask=cqsa.window(1300, 1300))
+    assert not found
+
+
+def test_small_segments_are_sorted_apart_but_not_searched(monkeypatch):
+    found = first_passes(monkeypatch)
+    rng = np.random.default_rng(7)
+    x = rng.random((40_000, 2))
+    cqsa.log_sum_exp(x, x, score=NARROW, mask=cqsa.segments(np.maximum(np.arange(len(x)) - 20_000, 0) // 400))
+    cqsa.log_sum_exp(x, x, score=NARROW, mask=cqsa.segments(rng.integers(500, size=len(x))))
+    assert found == [("sorted", 1), ("sorted", 0)]
+
+
+@pytest.mark.parametrize("is_inverse", [False, True])
+def test_only_points_that_are_in_order_keep_it(monkeypatch, is_inverse):
+    found = first_passes(monkeypatch)
+    rng = np.random.default_rng(8)
+    times = rng.exponential(size=(30_000, 1)).cumsum(axis=0)
+    folds = cqsa.segments(np.arange(len(times)) // 10_000)
+    interleaved = times.reshape(4, -1).T.reshape(-1, 1)
+    for x in (times, rng.permutation(times), interleaved):
+        cqsa.log_sum_exp(x, x, score=cqsa.gaussian(3), mask=~folds if is_inverse else folds)
+    assert [method for method, _ in found] == ["stored", "sorted", "sorted"]

@@ -70,7 +70,7 @@ def verdicts(monkeypatch):
     monkeypatch.setattr(points, "MIN_FAR_SHARE", 0)
     monkeypatch.setattr(near_keys, "COSTLY_KEYS", 50)
     monkeypatch.setattr(points, "RUN_FLOPS", 0)
-    monkeypatch.setattr(points, "SEARCH_FLOPS", 0)
+    monkeypatch.setattr(segments, "MIN_SEARCHED_LABEL_PAIRS", 2500)
     monkeypatch.setattr(segments, "MIN_SEARCHED_PAIRS", 2500)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
     monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
