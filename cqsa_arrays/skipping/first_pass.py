@@ -119,7 +119,7 @@ class FirstPass(ABC):
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
-        if self._needed_bytes > self.room_bytes:
+        if not self.fits:
             reason = f"a first pass needs {format_bytes(int(self._needed_bytes - self.room_bytes))} more of the budget"
             raise NoRoomToSkip(reason) if self._saves(0) else NoSkipping(reason)
         if not self._saves(0):
@@ -129,9 +129,14 @@ class FirstPass(ABC):
     def _needed_bytes(self) -> float:
         return max(self.resources.size_bytes / RESERVED_SHARE, 2 * self._vector_bytes)
 
+    @property
+    def fits(self) -> bool:
+        """Whether the budget allows the pass to read anything."""
+        return self._needed_bytes <= self.room_bytes
+
     def has_ample_room(self) -> bool:
         """Whether a larger budget would hardly save pairs."""
-        return self._needed_bytes <= self.room_bytes
+        return self.fits
 
     def sampled(self, values: Values | None) -> Self:
         """Return the pass with the gaps that its ``values`` allow, if a sample says that it is worth trying."""

@@ -11,35 +11,45 @@ from ..scoring.ranges import Range
 from .reading import Head, Resources, Side, each_block, read_block
 from .segments import Segments
 
-# A query sees at least one of this many keys of a segment, even if the mask hides its own.
+# A query sees at least one of this many keys, if they have different owners: a mask hides at most one owner from it.
 SPOILING_KEYS = 2
 
 
 def spoiling_keys(
     keys: Side, head: Head, is_visible: np.ndarray, segments: Segments | None, resources: Resources
 ) -> np.ndarray:
-    """Return the first visible keys of a ``head`` that have NaN, for each column and each segment of the mask."""
+    """Return the first visible keys of a ``head`` that have NaN, for each column and each segment that is searched.
+
+    The owner of a key is its segment if queries see only the others, and else the key itself.
+    """
     values = keys.sources["v"]
     columns = values.shape[3]
-    if segments is not None and segments.score is not None:  # labels hide no key
-        segments = None
-    # A case is a column in a segment.
-    counts = np.zeros(columns * (1 if segments is None else segments.count), np.uint8)
+    entry, _ = head
+    ids = None if segments is None else segments.of_tokens("key", entry)
+    are_inverse = segments is not None and segments.are_inverse
+    searched = None
+    if segments is not None and segments.are_separate:
+        searched = np.flatnonzero(segments.are_searched(entry))
+
+    # A case is a column in a searched segment.
+    counts = np.zeros(columns * (1 if searched is None else len(searched)), np.uint8)
+    last_owners = np.full(len(counts), -1, np.int32)
     found = []
     block_tokens = resources.block_tokens(values, 8 * columns, resources.size_bytes // 4)
     for block in each_block(Range(0, keys.tokens), block_tokens):
         is_nan = np.isnan(read_block(values, head, block, keys.dtype)) & is_visible[block.slice, None]
+        if ids is not None and searched is not None:
+            is_nan &= np.isin(ids[block.slice], searched)[:, None]
         for some in resources.slices(len(block), 8 * columns):
             tokens, cases = np.nonzero(is_nan[some.slice])
             tokens += block.start + some.start
-            if segments is not None:
-                cases += columns * segments.of_tokens("key", head[0])[tokens].astype(np.intp)
+            if ids is not None and searched is not None:
+                cases += columns * searched.searchsorted(ids[tokens])
+            owners = ids[tokens] if ids is not None and are_inverse else tokens
             for _ in range(SPOILING_KEYS):
-                lacking = np.flatnonzero(counts[cases] < SPOILING_KEYS)
+                lacking = np.flatnonzero((counts[cases] < SPOILING_KEYS) & (last_owners[cases] != owners))
                 new_cases, first = np.unique(cases[lacking], return_index=True)
                 counts[new_cases] += 1
+                last_owners[new_cases] = owners[lacking[first]]
                 found.append(tokens[lacking[first]])
-                others = np.delete(lacking, first)
-                tokens = tokens[others]
-                cases = cases[others]
     return np.concatenate(found)

@@ -47,7 +47,7 @@ def sorted_intervals(
         # A group of shown queries sees one interval: the visible keys, or those of its segment. Others see none.
         low = np.zeros(len(slots), np.int64)
         high = low + keys.visible_keys(key_head)
-        if segments is not None and segments.score is None and not segments.are_inverse:
+        if segments is not None and segments.are_separate:
             borders = keys.slot_borders(key_head)
             low = borders[slots % segments.count]
             high = borders[slots % segments.count + 1]

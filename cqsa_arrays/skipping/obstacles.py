@@ -6,35 +6,76 @@ from dataclasses import replace
 
 import numpy as np
 
+from ..scoring.ranges import Range
 from .errors import NoRoomToSkip, NoSkipping
-from .first_pass import FirstPass
+from .first_pass import SAMPLE_POINTS, FirstPass
+from .reading import Side, read_block
 from .values import Values
+from .window import WindowPass
 
 # The values are a cause if they widen the gap by this factor.
 MIN_GAP_RATIO = 1.25
+# NaN and infinities are a cause if more than this share of the tokens have some.
+MAX_NAN_SHARE = 0.1
 BUDGET_STEP = 1.25
 MAX_ROOM_BYTES = 1 << 50
 
 
 def obstacles_of(first: FirstPass, reason: NoSkipping, values: Values | None) -> list[NoSkipping]:
     """Return the causes that have a remedy, for a pass that has ended with ``reason``. Its kernel is narrow."""
+    if not first.fits:  # not even a sample of its mask or bias
+        return [NoRoomToSkip(str(reason))] if isinstance(reason, NoRoomToSkip) else []
+    if not first.could_gain():  # it could without the conditions and the bias array
+        if isinstance(first, WindowPass) and first.visibility.bias is not None:
+            return [NoSkipping("the numbers of the bias array differ widely", "Hide keys by -inf or by a mask")]
+        return []
+
     found = [reason]
     try:
         first.with_equal_values.check_order_and_bounds()
     except NoSkipping as obstacle:
         found.append(obstacle)
     found = [obstacle for obstacle in found if obstacle.remedy or isinstance(obstacle, NoRoomToSkip)]
+    if isinstance(reason, NoRoomToSkip):
+        values = None
 
     # Wide values always cost pairs. Beside another cause, they count only if they would rule out skipping alone.
-    if values is not None and not isinstance(reason, NoRoomToSkip):
+    values_allow_skipping = values is None or first.with_values(values).seems_sparse()
+    if not found and values_allow_skipping:
+        found = _in_pass(first, values)
+    if values is not None and not (found and values_allow_skipping):
         obstacle_in_values = _in_values(first, values)
-        if obstacle_in_values is not None and not (found and first.with_values(values).seems_sparse()):
+        if obstacle_in_values is not None:
             found.append(obstacle_in_values)
-    if not found and not first.has_ample_room():
-        found.append(NoRoomToSkip("the list of the near keys is too coarse"))
-    if not found and values is not None and not values.scan.are_ordinary:
-        found.append(NoSkipping("v has NaN or infinities, whose keys all queries need", "Hide those keys by a mask"))
     return list({obstacle.remedy: obstacle for obstacle in reversed(found)}.values())[::-1]
+
+
+def _in_pass(first: FirstPass, values: Values | None) -> list[NoSkipping]:
+    """Return why a pass has left most pairs, although a sample has promised few."""
+    if not first.has_ample_room():
+        return [NoRoomToSkip("the list of the near keys is too coarse")]
+    names = [*_with_many_nan(first, first.queries), *_with_many_nan(first, first.keys)]
+    if not names and values is not None and not values.scan.are_ordinary:
+        names = ["v"]
+    if not names:
+        return []
+    reason = f"tokens with NaN or infinities in {' and '.join(names)} need all their pairs"
+    return [NoSkipping(reason, "Hide those tokens by a mask")]
+
+
+def _with_many_nan(first: FirstPass, side: Side) -> list[str]:
+    """Return the inputs of a ``side`` that are not finite at many of the visible tokens in a sample of one head."""
+    head = 0, 0
+    shown = first.visibility.shown_keys(head) if side is first.keys else first.visibility.shown_queries(head)
+    places = np.unique(np.arange(SAMPLE_POINTS) * side.tokens // SAMPLE_POINTS).tolist()
+    tokens = [Range(place, place + 1) for place in places]
+    tokens = [token for token in tokens if shown.within(token).all()]
+    names = []
+    for name, source in side.sources.items():
+        count = sum(not np.isfinite(read_block(source, head, token, side.dtype)).all() for token in tokens)
+        if count > MAX_NAN_SHARE * len(tokens):
+            names.append(name)
+    return names
 
 
 def _in_values(first: FirstPass, values: Values) -> NoSkipping | None:

@@ -75,6 +75,9 @@ UNLIMITED_RUNS = 2**62
 AMPLE_RUNS = 8
 # Tokens without bounds are a cause of a slow call if they are more than this share.
 MAX_SPECIAL_SHARE = 0.2
+SPELLING = (
+    "Write it without differences that cancel, without the logarithm of an exponential, and with -inf to hide pairs"
+)
 
 
 class PointPass(FirstPass):
@@ -111,7 +114,7 @@ class PointPass(FirstPass):
         """The cost that remains if the search succeeds, in pairs."""
         ordering = self._with_shared_points._ordering
         segments = ordering.segments
-        if segments is not None and not segments.are_inverse and segments.score is None:
+        if segments is not None and segments.are_separate:
             return sum(segments.least_pairs(entry) for entry, _ in self.queries.heads)
         # The sample ignores a window, which may hide all that it finds far. So the pass must be cheap even if it fails.
         if not ordering.sorts and ordering.mask.depends_on_rows and not self._takes_as_long_as(1):
@@ -141,19 +144,20 @@ class PointPass(FirstPass):
         def far_share(sample: Sample, head: Head) -> float:
             return replace(sample, by_scores=True).far_share(head, in_stored_order=False)
 
-        return super().could_gain() or (self._saves(0) and self.with_equal_values._has_far_pairs(far_share))
+        if super().could_gain():
+            return True
+        return self._score.formula is not None and self._saves(0) and self.with_equal_values._has_far_pairs(far_share)
 
     def check_order_and_bounds(self) -> None:
-        spelling = "Write it without differences that cancel, and without the logarithm of an exponential"
         if not self.seems_sparse():
-            raise NoSkipping("the score function falls with the distance, but its bounds cannot prove it", spelling)
+            raise NoSkipping("the score function falls with the distance, but its bounds cannot prove it", SPELLING)
         self._check_order()
         if self._ordering.segments is not None and self._ordering.segments.score is not None:
             return
         for side in (self.queries, self.keys):
             if side.classes is not None and side.classes.special_share > MAX_SPECIAL_SHARE:
                 reason = f"for {side.classes.special_share:.0%} of the entries of its table, the score has no bound"
-                raise NoSkipping(reason, f"If they are 0 or NaN, hide those points by a mask. Else: {spelling}")
+                raise NoSkipping(reason, f"If they are 0 or NaN, hide those points by a mask. Else: {SPELLING}")
 
     def seems_sparse(self) -> bool:
         return self._has_far_pairs(partial(Sample.far_share, in_stored_order=False)) or self._has_close_keys()
@@ -198,8 +202,9 @@ class PointPass(FirstPass):
     def _sample(self, head: Head) -> Sample:
         # Caution relies on the scan, which finds the calls that a cautious sample wrongly rejects.
         is_small = not self._takes_as_long_as(math.ceil(CAUTIOUS_PASSES / self.break_even))
+        needs_own_keys = "query" in variables_of(self._score.node)
         return Sample(
-            queries=self.queries,
+            queries=self._with_shared_points.queries if needs_own_keys else self.queries,
             keys=self.keys,
             visibility=self.visibility,
             score=self._score,
@@ -215,7 +220,7 @@ class PointPass(FirstPass):
     def _segments_of_intervals(self) -> Segments | None:
         """The segments, if a call that does not skip would compute only the pairs within them."""
         segments = self._ordering.segments
-        if segments is None or segments.are_inverse or segments.score is not None:
+        if segments is None or not segments.are_separate:
             return None
         return segments if self.visibility.compared_ids is None else None
 
@@ -404,7 +409,7 @@ class PointPass(FirstPass):
         return self._ordering.sorting
 
     def has_ample_room(self) -> bool:
-        if not super().has_ample_room() or isinstance(self._ordering.why_unsorted, NoRoomToSkip):
+        if not self.fits or isinstance(self._ordering.why_unsorted, NoRoomToSkip):
             return False
         leaves = len(self.queries.heads) * self.queries.tokens / self._first_leaf
         enough_runs = (

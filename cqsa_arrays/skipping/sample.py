@@ -10,13 +10,14 @@ import numpy as np
 
 from ..scoring.expressions.formula import SQUARE, evaluate
 from ..scoring.expressions.tree import variables_of
+from ..scoring.masking.intervals import Window
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource
 from ..system.arithmetic import ceil_div
 from .decay import DistanceRounding, decay_of
 from .first_pass import SAMPLE_POINTS
-from .reading import MIN_SLICE_BYTES, Head, Resources, Side, each_block, key_head_of, read_block
+from .reading import MIN_SLICE_BYTES, Head, Resources, Side, each_block, identity, key_head_of, read_block
 from .segments import Segments
 from .spatial_order import CELL
 from .tiers import MAX_DIM
@@ -163,10 +164,19 @@ class Sample:
         else:  # the bounds of tables would take longer than a small call, so the scores stand in for them
             tokens = {"head": self.score.first_head + head_number, "query": pairs.queries[:, None], "key": pairs.keys}
             floors, _ = evaluate(self.score.node, {SQUARE: nearest, **tokens}, {})
+            if self._may_rest_on_own_keys(head):  # the sampled keys may all have other labels
+                own_floors, _ = evaluate(self.score.node, {SQUARE: nearest, **tokens, "key": tokens["query"]}, {})
+                floors = np.fmax(floors, own_floors)
             scores, _ = evaluate(self.score.node, {SQUARE: squares / margin**2, **tokens}, {})
             is_far = (scores < self._thresholds(floors)) & (squares >= 0)
         finite_pairs = np.count_nonzero(squares >= 0)  # the others are NaN
         return np.count_nonzero(is_far) / finite_pairs
+
+    def _may_rest_on_own_keys(self, head: Head) -> bool:
+        """Whether the queries are the keys, and see themselves or need not."""
+        if identity(self.queries.points) != identity(self.keys.points):
+            return False
+        return self.by_scores or self.visibility.pairs(self.visibility.intervals.of(*head) & Window(0, 0)) > 0
 
     def _thresholds(self, floors: np.ndarray) -> np.ndarray:
         return np.maximum(floors - self.gap, -np.finfo(np.float64).max)

@@ -94,7 +94,9 @@ def _of_entry(visibility: Visibility, entry: int) -> Segments | None:
         return replace(segments, are_inverse=True)
     if not _hides_diagonal(visibility, intervals):
         return None
-    return _proved(_by_first_tokens(intervals, visibility.lengths["query"]), visibility, intervals)
+    tokens = visibility.lengths["query"]
+    segments = _proved(_by_first_tokens(intervals, tokens), visibility, intervals)
+    return segments or _proved(_by_gaps(intervals, tokens), visibility, intervals)
 
 
 def _of_rectangles(intervals: Mask, lengths: Mapping[str, int]) -> Segments | None:
@@ -113,6 +115,17 @@ def _by_first_tokens(intervals: Mask, tokens: int) -> Segments:
             low, high = layer.bounds(rows).clip(0, tokens)
             np.minimum(ids[rows.slice], low, out=ids[rows.slice], where=low < high)
     return numbered(ids, ids)
+
+
+def _by_gaps(intervals: Mask, tokens: int) -> Segments:
+    """Guess consecutive segments that the ``intervals`` hide: each begins where the keys before its rows end."""
+    ids = np.zeros(tokens, np.int64)
+    for rows in Range(0, tokens).split(_ROWS_AT_ONCE):
+        for layer in intervals.layers:
+            low, high = layer.bounds(rows).clip(0, tokens)
+            is_before = (low < high) & (high <= np.arange(rows.start, rows.stop))
+            np.maximum(ids[rows.slice], high, out=ids[rows.slice], where=is_before)
+    return replace(numbered(ids, ids), are_inverse=True)
 
 
 def _compared(compared: ComparedIds, entry: int, lengths: Mapping[str, int]) -> Segments | None:

@@ -43,6 +43,11 @@ class Segments:
     score: Distance | None = None
 
     @property
+    def are_separate(self) -> bool:
+        """Whether the mask hides all pairs between segments."""
+        return not self.are_inverse and self.score is None
+
+    @property
     def allow_one_order(self) -> bool:
         """Whether a token that is both a query and a key can have the same place as either."""
         return self.are_inverse or self.queries is self.keys

@@ -194,11 +194,11 @@ def test_labels_that_float32_would_round_still_give_the_right_sums(verdicts):
         np.testing.assert_allclose(sums, expected, 1e-5)
 
 
-@pytest.mark.parametrize("rule", ["none", "others", "within", "between"])
+@pytest.mark.parametrize("rule", ["none", "others", "within", "between", "between triples"])
 def test_nan_values_spoil_the_same_results_with_few_more_pairs(verdicts, rule):
     rng = np.random.default_rng(2)
     x = rng.random((6000, 2))
-    ids = np.arange(len(x)) // 2000
+    ids = np.arange(len(x)) // (3 if rule == "between triples" else 2000)
     v = rng.uniform(1, 2, (len(x), 4))
     v[rng.random(len(x)) < 0.4, 0] = np.nan
     v[(rng.random(len(x)) < 0.4) & (ids == 1), 1] = np.nan
@@ -209,7 +209,7 @@ def test_nan_values_spoil_the_same_results_with_few_more_pairs(verdicts, rule):
         "others": (~cqsa.window(0, 0), ~np.eye(len(x), dtype=bool)),
         "within": (cqsa.segments(ids), same),
         "between": (~cqsa.segments(ids), ~same),
-    }[rule]
+    }[rule.split()[0]]
     out = cqsa.attention(x, x, v, score=NARROW, mask=mask)
     assert skipped(verdicts, "sorted", share=0.15)
     np.testing.assert_array_equal(np.isnan(out), is_visible @ np.isnan(v))
@@ -330,3 +330,27 @@ def test_only_points_that_are_in_order_keep_it(monkeypatch, is_inverse):
     for x in (times, rng.permutation(times), interleaved):
         cqsa.log_sum_exp(x, x, score=cqsa.gaussian(3), mask=~folds if is_inverse else folds)
     assert [method for method, _ in found] == ["stored", "sorted", "sorted"]
+
+
+@pytest.mark.parametrize("other", ["lengths", "diagonal"])
+def test_folds_are_found_beside_another_mask(verdicts, other):
+    x = np.random.default_rng(9).random((3000, 2))
+    ids = np.arange(len(x)) // 700
+    is_visible = ids[:, None] != ids
+    if other == "lengths":
+        is_visible[:, 2500:] = False
+    mask = ~cqsa.segments(ids) & (cqsa.lengths([2500]) if other == "lengths" else ~cqsa.window(0, 0))
+    sums = cqsa.log_sum_exp(x, x, score=NARROW, mask=mask)
+    assert skipped(verdicts, "sorted", share=0.3)
+    scores = np.where(is_visible, dense_scores(lambda squared_distance: -squared_distance / 8e-6, x, x), -np.inf)
+    np.testing.assert_allclose(sums, np.logaddexp.reduce(scores, axis=1), 1e-9, 1e-9)
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_the_sample_sees_that_labels_with_a_finite_penalty_can_skip(monkeypatch, is_copy):
+    found = first_passes(monkeypatch)
+    rng = np.random.default_rng(10)
+    x = rng.random((13_000, 2))
+    score = labelled(lambda s, a, b: np.where(a == b, -s / 8e-6, -1e30), cqsa.table(rng.integers(100, size=len(x))))
+    cqsa.log_sum_exp(x.copy() if is_copy else x, x, score=score)
+    assert found == [("sorted", 1)]

@@ -19,9 +19,10 @@ ZEROS = cqsa.table(np.where(RNG.random(TOKENS) < 0.9, 0, 0.01))
 NARROW = cqsa.gaussian(0.001)
 WIDE = cqsa.gaussian(0.5)
 CAUSES = {
-    "zeros": "mixes zeros", "range": "magnitudes", "infinity": "infinit", "pairs": "selects single pairs",
+    "zeros": "mixes zeros", "range": "magnitudes", "infinity": "is infinite", "pairs": "selects single pairs",
     "order": "the mask depends on it", "tables": "several tables", "heads": "differ in their points",
     "bias": "bias array differs", "budget": "budget", "bounds": "cannot prove", "entries": "entries of its table",
+    "nan": "with NaN or", "padding": "differ widely",
 }  # fmt: skip
 
 
@@ -145,3 +146,24 @@ def test_all_passes_of_a_call_share_one_warning(verdicts, monkeypatch, caplog, t
         caplog.clear()
         cqsa.attention_backward(x, x, x, x, score=NARROW, mask=scattered_pairs, **keywords)
         assert caplog.text.count("could skip them") == 1
+
+
+def test_many_nan_are_the_cause_even_beside_wide_values(causes_of):
+    is_missing = np.random.default_rng(2).random((TOKENS, 1)) < 0.6
+    x = np.where(is_missing, np.nan, X)
+    assert causes_of(cqsa.attention, x, x, with_first(1e-30), score=NARROW) == {"nan"}
+    assert not causes_of(cqsa.attention, x, x, V, score=NARROW, mask=~is_missing[:, 0] & ~is_missing)
+    assert causes_of(cqsa.attention_backward, X, X, np.where(is_missing, np.nan, V), V, score=NARROW) == {"nan"}
+
+
+def test_padding_by_a_large_bias_under_alibi(causes_of):
+    x = X.astype("f") / 10
+    for padding, causes in ((-1e9, {"padding"}), (-np.inf, set())):
+        bias = np.where(np.arange(TOKENS) < TOKENS - 100, 0, padding).astype("f")
+        assert causes_of(cqsa.log_sum_exp, x, x, bias=cqsa.alibi([1.0]) + bias) == causes
+
+
+def test_a_kernel_that_is_wide_for_the_visible_keys_gets_no_warning(causes_of):
+    is_shown = X[:, :1] < 0.2
+    k = np.where(is_shown, X / 1000, X)
+    assert not causes_of(cqsa.log_sum_exp, X / 1000, k, score=NARROW, mask=is_shown[:, 0])
