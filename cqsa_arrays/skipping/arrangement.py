@@ -60,12 +60,18 @@ class Arrangement(NamedTuple):
 
     def visible_keys(self, head: Head) -> int:
         """Return the number of keys that are not hidden."""
-        return int(self.group_sizes[head][:, KEY_KINDS != HIDDEN].sum())
+        return int(self.group_sizes[head].sum(axis=0)[KEY_KINDS != HIDDEN].sum())
 
     def kinds(self, head: Head, of_groups: np.ndarray) -> np.ndarray:
         """Return the kind of the token at each place. ``of_groups`` is ``KEY_KINDS`` or ``QUERY_KINDS``."""
         sizes = self.group_sizes[head]
-        return np.tile(of_groups, len(sizes)).repeat(sizes.ravel())
+        slots, groups = np.nonzero(sizes)
+        return of_groups[groups].repeat(sizes[slots, groups])
+
+    def group_ends(self, head: Head) -> np.ndarray:
+        """Return the place at which each group ends that has tokens."""
+        sizes = self.group_sizes[head]
+        return sizes[np.nonzero(sizes)].cumsum()
 
     def slot_borders(self, head: Head) -> np.ndarray:
         """Return the place at which each slot begins, and the end of the last."""

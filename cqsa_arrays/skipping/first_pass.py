@@ -138,6 +138,11 @@ class FirstPass(ABC):
         """Whether a larger budget would hardly save pairs."""
         return self.fits
 
+    @property
+    def bytes_for_unknown_segments(self) -> int:
+        """About what sorting by segments would add to the budget, if that has no room to look for them."""
+        return 0
+
     def sampled(self, values: Values | None) -> Self:
         """Return the pass with the gaps that its ``values`` allow, if a sample says that it is worth trying."""
         if values is None:

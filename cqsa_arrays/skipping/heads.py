@@ -81,7 +81,7 @@ def sorted_head(
     return HeadClouds(
         queries=SortedCloud(array_of(inputs.q)[head], dtype, query_kinds, classes=query_classes),
         keys=SortedCloud(array_of(inputs.k)[key_head][:key_count], dtype, key_kinds, weights, key_classes),
-        borders=np.unique(of_queries.group_sizes[head].cumsum()),
+        borders=of_queries.group_ends(head),
         layers=None,
         sees_own=sees_own and hidden is None,
         hidden=hidden,

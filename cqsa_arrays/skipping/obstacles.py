@@ -53,7 +53,7 @@ def obstacles_of(first: FirstPass, reason: NoSkipping, values: Values | None) ->
 def _in_pass(first: FirstPass, values: Values | None) -> list[NoSkipping]:
     """Return why a pass has left most pairs, although a sample has promised few."""
     if not first.has_ample_room():
-        return [NoRoomToSkip("the list of the near keys is too coarse")]
+        return [NoRoomToSkip("the budget is too small for a precise search")]
     names = [*_with_many_nan(first, first.queries), *_with_many_nan(first, first.keys)]
     if not names and values is not None and not values.scan.are_ordinary:
         names = ["v"]
@@ -91,9 +91,12 @@ def _in_values(first: FirstPass, values: Values) -> NoSkipping | None:
 
 def lacking_bytes(first: FirstPass) -> int:
     """Return by how much the budget should grow for a pass that has lacked room."""
+    unknown_bytes = first.bytes_for_unknown_segments
+    if unknown_bytes:  # finding them would exceed the present budget
+        first = replace(first, by_segments=False)
     room_bytes = max(first.room_bytes, 1 << 20)
     while room_bytes < MAX_ROOM_BYTES:
         room_bytes = int(room_bytes * BUDGET_STEP)
         if replace(first, room_bytes=room_bytes).has_ample_room():
             break
-    return room_bytes - first.room_bytes
+    return room_bytes - first.room_bytes + unknown_bytes

@@ -86,10 +86,13 @@ class Ordering:
         return not self.plain_mask.has_windows and self.segment_finder.mask_may_have_some
 
     @property
+    def finding_bytes(self) -> int:
+        return FINDING_BYTES * max(self.queries.tokens, self.keys.tokens)
+
+    @property
     def lacks_room_for_segments(self) -> bool:
         """Whether the budget is too small to look for segments. A job that has found them finds them again."""
-        needed_bytes = FINDING_BYTES * max(self.queries.tokens, self.keys.tokens)
-        return needed_bytes > self.room_bytes and self.may_have_segments and self.by_segments is None
+        return self.finding_bytes > self.peak_room_bytes and self.may_have_segments and self.by_segments is None
 
     @property
     def sorts(self) -> bool:

@@ -18,6 +18,7 @@ import numpy as np
 
 from ..scoring.expressions.tree import Node, variables_of
 from ..scoring.masking.condition import FIRST_ARRAY, Condition, joined_by
+from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
 from ..system.caches import lazy_attribute
 from .arrangement import Arrangement, Arranger, slot_count
@@ -36,8 +37,8 @@ from .reading import MIN_SLICE_BYTES, Head, Side, identity
 from .same_points import have_same_points
 from .sample import Sample
 from .search import PROBES
-from .segments import Segments
-from .sorting import Sorting
+from .segments import ID_BYTES, Segments
+from .sorting import COMPARED_ID_BYTES, Sorting
 from .stored_order import is_in_spatial_order
 from .verdict import FIRST_VERSION_WITH_VALUES, VERSION, Verdict
 
@@ -416,6 +417,15 @@ class PointPass(FirstPass):
             self._max_runs(Settings(self._ordering.sorts, self._first_leaf, probes=False)) >= AMPLE_RUNS * leaves
         )
         return enough_runs and not self._ordering.lacks_room_for_segments
+
+    @property
+    def bytes_for_unknown_segments(self) -> int:
+        if not self._ordering.lacks_room_for_segments:
+            return 0
+        tokens = len(self.queries.heads) * (self.queries.tokens + self.keys.tokens)
+        may_be_inverse = not self._ordering.plain_mask.is_separable and 2 * self._pairs >= self._count(Full())
+        token_bytes = ID_BYTES + COMPARED_ID_BYTES if may_be_inverse else ID_BYTES
+        return int(max(self._sorting.held_bytes + token_bytes * tokens, self._ordering.finding_bytes) / HELD_SHARE)
 
     def _bounded(self, side: Side, settings: Settings) -> Side:
         """Return a ``side`` as the search bounds it. Within a segment of equal labels, their tables do not count."""
