@@ -22,7 +22,7 @@ def is_in_spatial_order(side: Side, head: Head, segments: Segments, factors: np.
     """Whether points that follow each other are nearly the nearest, among those that would be sorted with them."""
     if side.tokens <= MAX_NEARER:
         return False
-    places = (2 * np.arange(TRIALS) + 1) * (side.tokens - STEP) // (2 * TRIALS)
+    places = [(2 * trial + 1) * (side.tokens - STEP) // (2 * TRIALS) for trial in range(TRIALS)]
     runs = np.stack([read_block(side.points, head, Range(place, place + STEP), side.dtype) for place in places])
     points = runs[:, :1]
     limits = np.square((runs - points) * factors).sum(axis=2).max(axis=1)
@@ -33,7 +33,8 @@ def is_in_spatial_order(side: Side, head: Head, segments: Segments, factors: np.
     for some in resources.slices(side.tokens, side.point_bytes, STRIDE):
         differences = (read_block(side.points, head, some, side.dtype)[::STRIDE] - points) * factors
         is_nearer = ~(np.square(differences).sum(axis=2) > limits[:, None])  # NaN counts
-        is_counted = segments.are_inverse | (ids[some.slice][::STRIDE] == ids[places, None])
+        is_counted = segments.are_inverse | (ids[some.slice][::STRIDE] == ids[places][:, None])
         nearer += STRIDE * (is_nearer & is_counted).sum(axis=1)
         counted += STRIDE * is_counted.sum(axis=1)
-    return np.count_nonzero((nearer > MAX_NEARER) | (counted <= 2 * MAX_NEARER)) <= 1
+    has_failed = (nearer > MAX_NEARER) | (counted <= 2 * MAX_NEARER)
+    return bool(has_failed.sum() <= 1)
