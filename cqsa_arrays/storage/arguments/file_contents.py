@@ -11,13 +11,14 @@ from typing import Any
 import numpy as np
 
 from ...scoring.ranges import Range
-from .. import flat
+from .. import flat, h5
+from ..kinds.hdf5 import Hdf5Dataset
+from ..kinds.regions import FileBytes, FileRegion
 from ..lookup.inspection import opened
 from ..metadata.attached import BOUNDS_ATTRIBUTES
 from ..metadata.coordinate_variable import plain_value
 from ..metadata.placeholders import NAMESAKE_PREFIX
 from ..zarr import store as zarr_store
-from .places import FileBytes, FileRegion, place_of_array
 
 # By these attributes, netCDF names the variables that only describe others.
 _NAMING_ATTRIBUTES = ("coordinates", "grid_mapping", *BOUNDS_ATTRIBUTES)
@@ -61,10 +62,8 @@ def _hdf5_arrays(path: str) -> Iterator[tuple[str, FileRegion | None]]:
     with opened(path, locking=False) as file:  # the library that reads the input may hold the lock
         import h5py
 
-        from ..h5.links import datasets, storage_errors
-
-        with storage_errors(path):
-            nodes = dict(datasets(file))
+        with h5.links.storage_errors(path):
+            nodes = dict(h5.links.datasets(file))
             describing_names = _names_in(file.attrs)  # xarray lists here the coordinates that no variable uses
             for node in nodes.values():
                 if isinstance(node, h5py.Dataset):
@@ -73,7 +72,7 @@ def _hdf5_arrays(path: str) -> Iterator[tuple[str, FileRegion | None]]:
                 if not isinstance(node, h5py.Dataset):
                     yield name, None
                 elif not node.is_scale and posixpath.basename(name) not in describing_names:
-                    yield name, place_of_array(node)
+                    yield name, Hdf5Dataset(node).place
 
 
 def _names_in(attributes: Mapping[str, Any]) -> set[str]:

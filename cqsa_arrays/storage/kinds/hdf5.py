@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from ...scoring.ranges import Range
+from ...system.errors import CqsaError
+from .. import h5
+from ..base.kept_files import stop_keeping_files
 from ..base.layout import MAX_FILE_RANK, NO_LAYOUT, Layout, file_rank_error
 from ..boxes.copied import copied_if_costly
 from ..boxes.records import recorded_layout
@@ -19,7 +23,7 @@ from ..libraries.sliced import LazyArray, read_errors, read_slice
 from ..lookup.inspection import require_sources, with_sources
 from ..metadata.conventions import is_hdf5_text
 from ..metadata.dataset_names import name_in_file
-from ..metadata.dataset_storage import is_virtual
+from ..metadata.dataset_storage import is_virtual, storage_kind
 from ..metadata.encoding import encoding_of
 from ..metadata.layout_attribute import refuse_doubtful_layout
 from ..metadata.netcdf import netcdf_shape, read_padded
@@ -32,6 +36,7 @@ from ..sources.flags import refuse_flags
 from ..sources.source import TokenSource
 from ..sources.stored_array import place_of, refuse_reversed_array
 from .argument import InLibraryFile, has_integers, not_in_a_file
+from .regions import FileBytes, FileRegion, places_of_stored
 
 
 class Hdf5View(InLibraryFile):
@@ -52,10 +57,8 @@ class Hdf5View(InLibraryFile):
             raise self._closed_file_error("a dataset")
 
     def check_comparable(self) -> None:
-        from ..h5.stored import check_meaning
-
         super().check_comparable()
-        check_meaning(self._dataset, self.role)
+        h5.stored.check_meaning(self._dataset, self.role)
         require_sources(self._dataset, self.role)
 
     @property
@@ -68,15 +71,11 @@ class Hdf5View(InLibraryFile):
         return None
 
     def _layout_of_slices(self, rank: int, layout: str | Layout | None) -> str | Layout | None:
-        from ..h5.stored import view_layout
-
-        return view_layout(self._dataset, rank, self.role, layout)
+        return h5.stored.view_layout(self._dataset, rank, self.role, layout)
 
     def boxes(self, *, expects_gaps: bool = False) -> BoxSource:
-        from ..h5.stored import check_view
-
         if self._is_sliced():
-            check_view(self._dataset, self.role)
+            h5.stored.check_view(self._dataset, self.role)
         return super().boxes(expects_gaps=expects_gaps)
 
     def values(self) -> np.ndarray:
@@ -112,19 +111,15 @@ class Hdf5Dataset(Hdf5View):
 
     @property
     def dimensions(self) -> tuple[Any, ...] | None:
-        from ..h5.stored import dimensions
-
-        return dimensions(self.given)
+        return h5.stored.dimensions(self.given)
 
     @property
     def own_dimensions(self) -> tuple[Any, ...] | None:
-        from ..h5.links import decoded
-
         names = self.dimensions
         if names is None and self.given.ndim == 1 and self.given.is_scale:
             path = name_in_file(self.given)
             if path:
-                return (decoded(path).rpartition("/")[2],)
+                return (h5.links.decoded(path).rpartition("/")[2],)
         return names
 
     @property
@@ -136,11 +131,27 @@ class Hdf5Dataset(Hdf5View):
     def has_binding_layout(self) -> bool:
         return "layout" in self.given.attrs
 
-    def shared_name(self) -> str | None:
-        from ..h5.stored import inspect
+    @property
+    def place(self) -> FileRegion:
+        dataset = self.given
+        size_bytes = dataset.id.get_storage_size() if storage_kind(dataset) != "chunked" else 0
+        offset = dataset.id.get_offset() if size_bytes else None
+        elements = None if offset is None else FileBytes.of_range(Range(offset, offset + size_bytes))
+        return FileRegion(h5.file_path.path_of(dataset.file), name_in_file(dataset), elements, dataset)
 
+    def places(self) -> list[FileRegion]:
+        virtual = None
+        with suppress(CqsaError):  # the library that wraps it may read what we would refuse
+            virtual = self.as_parts()
+        return [self.place] if virtual is None else [self.place, *places_of_stored(virtual.stored)]
+
+    @property
+    def may_get_new_times(self) -> bool:
+        return bool(self.given.file.mode != "r")
+
+    def shared_name(self) -> str | None:
         self.check_open()
-        stored = inspect(self.given, self.role, NO_LAYOUT)
+        stored = h5.stored.inspect(self.given, self.role, NO_LAYOUT)
         if not stored.on_disk:
             return None
         name = place_of(stored.path, stored.name)
@@ -152,29 +163,24 @@ class Hdf5Dataset(Hdf5View):
         dataset = self.given
         if not (dataset and is_virtual(dataset)):
             return None
-        from ..h5.open_virtual import check_same_sources, may_have_other_sources
-        from ..h5.stored import inspect
-
+        stop_keeping_files()  # as in ``flaw_of_sources``
         is_writable = dataset.file.mode != "r"
         if is_writable:
             dataset.file.flush()  # it may hold sources too, which are opened by name
-        own = inspect(dataset, self.role, layout)
+        own = h5.stored.inspect(dataset, self.role, layout)
         stored = with_sources(own, dataset, self.role, follow_links=follow_links)
-        if stored.unreadable is None and may_have_other_sources(dataset, own):
-            check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
+        if stored.unreadable is None and h5.open_virtual.may_have_other_sources(dataset, own):
+            h5.open_virtual.check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
         return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
 
     def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
-        from ..h5.chunked import ChunkedSource
-        from ..h5.stored import inspect
-
         self.check_open()
         virtual = self.as_parts(layout)
         if virtual is not None:
             refuse_flags(virtual.stored, self.role)
             virtual.check_axes(self.role)
             return virtual.source()
-        stored = inspect(self.given, self.role, layout)
+        stored = h5.stored.inspect(self.given, self.role, layout)
         refuse_flags(stored, self.role)
         DiskArray(stored).check_has_tokens(self.role)
         refuse_reversed_array(stored, self.role)
@@ -182,12 +188,9 @@ class Hdf5Dataset(Hdf5View):
         if stored.offset is not None:
             return DiskArray(stored).source()
         stored.check_readable()
-        return decoded(ChunkedSource(self.given, stored, owns_file=False), stored.encoding, self.role)
+        return decoded(h5.chunked.ChunkedSource(self.given, stored, owns_file=False), stored.encoding, self.role)
 
     def boxes(self, *, expects_gaps: bool = False) -> BoxSource:
-        from ..h5.boxes import Hdf5Boxes
-        from ..h5.stored import inspect
-
         self.check_open()
         dataset = self.given
         if is_virtual(dataset):
@@ -196,22 +199,22 @@ class Hdf5Dataset(Hdf5View):
             virtual = self.as_parts(recorded_layout(dataset.shape))
             assert virtual is not None
             return virtual.boxes(self.role)
-        stored = inspect(dataset, self.role, NO_LAYOUT)
+        stored = h5.stored.inspect(dataset, self.role, NO_LAYOUT)
         if stored.offset is not None:
             return DiskArray(stored).boxes(self.role)
         stored.check_readable()
-        return decoded_boxes(copied_if_costly(Hdf5Boxes(dataset, stored, owns_file=False)), stored.encoding, self.role)
+        return decoded_boxes(
+            copied_if_costly(h5.boxes.Hdf5Boxes(dataset, stored, owns_file=False)), stored.encoding, self.role
+        )
 
     def values(self) -> np.ndarray:
         """Return its values, with any records that a short netCDF variable lacks."""
-        from ..h5.stored import holds_pytables_booleans
-
         self.check_open()
         dataset, role = self.given, self.role
         require_sources(dataset, role)
         with read_errors(role, ...):
             # h5py reads the booleans of PyTables as uint8. The other arguments need numbers, and so accept them.
-            if role == "blocks" and holds_pytables_booleans(dataset):
+            if role == "blocks" and h5.stored.holds_pytables_booleans(dataset):
                 return read_slice(dataset, (), role).astype(bool, copy=False)
             shape = self.shape
             if shape == dataset.shape or is_hdf5_text(dataset):  # padding would read the strings

@@ -14,7 +14,7 @@ from typing import IO, Any
 import numpy as np
 
 from ...system.errors import ArgumentError
-from .. import flat
+from .. import flat, h5
 from ..base.archives import open_data
 from ..base.dtypes import element_dtype
 from ..base.layout import DEFAULT_LAYOUTS, PAIR_INPUTS, Layout, parse_layout
@@ -40,6 +40,7 @@ from ..zarr import store as zarr_store
 from .argument import Argument, FileOptions, distinct_units, has_integers
 from .file_libraries import ZarrArray
 from .hdf5 import Hdf5Dataset
+from .regions import FileRegion, places_of_stored
 
 
 class OpenedArray(Argument):
@@ -95,6 +96,9 @@ class OpenedArray(Argument):
     @property
     def stored(self) -> StoredArray:
         return self._array.stored
+
+    def places(self) -> list[FileRegion]:
+        return list(places_of_stored(self.stored))
 
     @property
     def locking(self) -> Locking:
@@ -216,11 +220,9 @@ class Name(Argument):
             if name is None or array_names(path) is not None or flat.raw.described(name) is not None:
                 return None
             with opened(path, None) as file:
-                from ..h5.links import External, find
-
-                target = find(file, name, self.role)
-                has_sources = not isinstance(target, External) and is_virtual(target)
-                if not (has_sources or isinstance(target, External)):
+                target = h5.links.find(file, name, self.role)
+                has_sources = not isinstance(target, h5.links.External) and is_virtual(target)
+                if not (has_sources or isinstance(target, h5.links.External)):
                     return None
         # The functions that take such names have no argument follow_links, so they read any virtual dataset.
         array = named_dataset(reference, argument=self.role, follow_links=has_sources)
@@ -233,9 +235,7 @@ class Name(Argument):
     @contextmanager
     def _dataset(self, path: str, name: str) -> Iterator[Hdf5Dataset]:
         with opened(path, None) as file:  # with its default locking
-            from ..h5.links import find
-
-            yield Hdf5Dataset(find(file, name, self.role), self.role)
+            yield Hdf5Dataset(h5.links.find(file, name, self.role), self.role)
 
 
 def check_local(path: str, argument: str) -> None:
