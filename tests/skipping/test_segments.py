@@ -103,6 +103,9 @@ def test_drawn_calls_give_what_they_give_with_every_pair(verdicts, monkeypatch, 
         rng = np.random.default_rng([seed, OPERATIONS.index(name)])
         arrays, keywords, _ = drawn_call(rng, has_heads=True)
         spoil(rng, arrays)
+        # Rounding ties the scores of an outlier, so its gradient would be nothing but rounding error.
+        farthest = np.abs(arrays["q"]).max(axis=3)
+        arrays["grad_output"][(farthest > 1e6) & (farthest < np.inf)] = 0
         if rng.random() < 0.3:
             arrays["v"][rng.random(arrays["v"].shape) < [0.3, 0.002, 0]] = np.nan
         with monkeypatch.context() as patch:
@@ -303,11 +306,11 @@ def first_passes(monkeypatch):
 
 def test_no_search_begins_if_the_mask_hides_all_distant_pairs(monkeypatch):
     found = first_passes(monkeypatch)
-    ids = np.arange(24_000) // 3000
+    ids = np.arange(40_000) // 8000
     x = np.random.default_rng(6).random((len(ids), 2)) + 10 * ids[:, None]
     cqsa.log_sum_exp(x, x, score=cqsa.gaussian(0.5), mask=cqsa.segments(ids))
-    times = np.arange(40_000.0)[:, None]
-    cqsa.log_sum_exp(times, times, score=cqsa.gaussian(500), mask=cqsa.window(1300, 1300))
+    times = np.arange(60_000.0)[:, None] * [1, 0]
+    cqsa.log_sum_exp(times, times, score=cqsa.gaussian(400), mask=cqsa.window(2000, 2000))
     assert not found
 
 
