@@ -115,11 +115,11 @@ class FirstPass(ABC):
     break_even: float = 1.0
     expected_runs: int = 1  # how often the plan will run; every run gains from this one pass
     spread_bits: np.ndarray | None = None
-    repeated_version: int | None = None  # that of the job whose verdict it repeats
+    by_segments: bool | None = None  # whether the job whose verdict it repeats has sorted its points by segments
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
-        if self._needed_bytes > self.room_bytes:
+        if not self.fits:
             reason = f"a first pass needs {format_bytes(int(self._needed_bytes - self.room_bytes))} more of the budget"
             raise NoRoomToSkip(reason) if self._saves(0) else NoSkipping(reason)
         if not self._saves(0):
@@ -129,9 +129,19 @@ class FirstPass(ABC):
     def _needed_bytes(self) -> float:
         return max(self.resources.size_bytes / RESERVED_SHARE, 2 * self._vector_bytes)
 
+    @property
+    def fits(self) -> bool:
+        """Whether the budget allows the pass to read anything."""
+        return self._needed_bytes <= self.room_bytes
+
     def has_ample_room(self) -> bool:
         """Whether a larger budget would hardly save pairs."""
-        return self._needed_bytes <= self.room_bytes
+        return self.fits
+
+    @property
+    def bytes_for_unknown_segments(self) -> int:
+        """About what sorting by segments would add to the budget, if that has no room to look for them."""
+        return 0
 
     def sampled(self, values: Values | None) -> Self:
         """Return the pass with the gaps that its ``values`` allow, if a sample says that it is worth trying."""

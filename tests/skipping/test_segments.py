@@ -8,7 +8,7 @@ from support.nan_keys import allow_nan_keys
 from test_random_calls import OPERATIONS, assert_same, spoil
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import points
+from cqsa_arrays.skipping import near_keys, ordering, points
 from cqsa_arrays.verification.partial import verify_partial
 
 NARROW = cqsa.gaussian(0.002)
@@ -103,6 +103,9 @@ def test_drawn_calls_give_what_they_give_with_every_pair(verdicts, monkeypatch, 
         rng = np.random.default_rng([seed, OPERATIONS.index(name)])
         arrays, keywords, _ = drawn_call(rng, has_heads=True)
         spoil(rng, arrays)
+        # Rounding ties the scores of an outlier, so its gradient would be nothing but rounding error.
+        farthest = np.abs(arrays["q"]).max(axis=3)
+        arrays["grad_output"][(farthest > 1e6) & (farthest < np.inf)] = 0
         if rng.random() < 0.3:
             arrays["v"][rng.random(arrays["v"].shape) < [0.3, 0.002, 0]] = np.nan
         with monkeypatch.context() as patch:
@@ -194,11 +197,11 @@ def test_labels_that_float32_would_round_still_give_the_right_sums(verdicts):
         np.testing.assert_allclose(sums, expected, 1e-5)
 
 
-@pytest.mark.parametrize("rule", ["none", "others", "within", "between"])
+@pytest.mark.parametrize("rule", ["none", "others", "within", "between", "between triples"])
 def test_nan_values_spoil_the_same_results_with_few_more_pairs(verdicts, rule):
     rng = np.random.default_rng(2)
     x = rng.random((6000, 2))
-    ids = np.arange(len(x)) // 2000
+    ids = np.arange(len(x)) // (3 if rule == "between triples" else 2000)
     v = rng.uniform(1, 2, (len(x), 4))
     v[rng.random(len(x)) < 0.4, 0] = np.nan
     v[(rng.random(len(x)) < 0.4) & (ids == 1), 1] = np.nan
@@ -209,7 +212,7 @@ def test_nan_values_spoil_the_same_results_with_few_more_pairs(verdicts, rule):
         "others": (~cqsa.window(0, 0), ~np.eye(len(x), dtype=bool)),
         "within": (cqsa.segments(ids), same),
         "between": (~cqsa.segments(ids), ~same),
-    }[rule]
+    }[rule.split()[0]]
     out = cqsa.attention(x, x, v, score=NARROW, mask=mask)
     assert skipped(verdicts, "sorted", share=0.15)
     np.testing.assert_array_equal(np.isnan(out), is_visible @ np.isnan(v))
@@ -246,3 +249,111 @@ def test_a_stopped_job_resumes_with_the_same_bits(verdicts, tmp_path, rule, lose
     )
     with h5py.File(out) as file:
         np.testing.assert_array_equal(file["out"], np.asarray(unbroken))
+
+
+def stop_at_once(x, out, **keywords):
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.log_sum_exp(x, x, out=out, options=cqsa.Options(durable=True, lanes=3, max_time=1e-9), **keywords)
+
+
+@pytest.mark.parametrize("has_room_at_first", [False, True])
+def test_a_job_keeps_its_order_whether_or_not_the_budget_has_room_for_labels(
+    verdicts, monkeypatch, tmp_path, has_room_at_first
+):
+    rng = np.random.default_rng(4)
+    x = rng.random((3000, 2))
+    score = labelled(lambda s, a, b: LABEL_FORMULAS["where"](s, a == b), cqsa.table(rng.integers(4, size=3000)))
+    out = str(tmp_path / "out.h5")
+    monkeypatch.setattr(ordering, "FINDING_BYTES", 0 if has_room_at_first else 1 << 40)
+    stop_at_once(x, out, score=score)
+    assert skipped(verdicts, "sorted")
+    monkeypatch.setattr(ordering, "FINDING_BYTES", 1 << 40 if has_room_at_first else 0)
+    sums = cqsa.log_sum_exp(x, x, score=score, out=out, options=cqsa.Options(durable=True, lanes=3))
+    np.testing.assert_allclose(sums, np.logaddexp.reduce(dense_scores(score, x, x), axis=1), 1e-10, 1e-10)
+
+
+@pytest.mark.parametrize("counts", [(4, 7), (7, 4), (4, 1), (1, 4)])
+def test_a_job_refuses_a_call_with_other_segments(verdicts, tmp_path, counts):
+    x = np.random.default_rng(5).random((3000, 2))
+    first, second = (cqsa.segments(np.arange(3000) * count // 3000) for count in counts)
+    out = str(tmp_path / "out.h5")
+    stop_at_once(x, out, score=NARROW, mask=first)
+    with pytest.raises(cqsa.CqsaError, match="mask"):
+        cqsa.log_sum_exp(x, x, score=NARROW, mask=second, out=out, options=cqsa.Options(durable=True, lanes=3))
+
+
+def first_passes(monkeypatch):
+    """Return a list that gets the method of each search, and the number of its trees. All limits are the real ones."""
+    found = []
+    trees = []
+    search = near_keys.NearKeySearch._search
+    runs = near_keys.NearKeySearch.runs
+
+    def counted_search(self, *arguments, **keywords):
+        trees.append(self)
+        return search(self, *arguments, **keywords)
+
+    def recorded_runs(self, max_runs):
+        trees.clear()
+        result = runs(self, max_runs)
+        found.append((self.settings.method, len(trees)))
+        return result
+
+    monkeypatch.setattr(near_keys.NearKeySearch, "_search", counted_search)
+    monkeypatch.setattr(near_keys.NearKeySearch, "runs", recorded_runs)
+    return found
+
+
+def test_no_search_begins_if_the_mask_hides_all_distant_pairs(monkeypatch):
+    found = first_passes(monkeypatch)
+    ids = np.arange(40_000) // 8000
+    x = np.random.default_rng(6).random((len(ids), 2)) + 10 * ids[:, None]
+    cqsa.log_sum_exp(x, x, score=cqsa.gaussian(0.5), mask=cqsa.segments(ids))
+    times = np.arange(60_000.0)[:, None] * [1, 0]
+    cqsa.log_sum_exp(times, times, score=cqsa.gaussian(400), mask=cqsa.window(2000, 2000))
+    assert not found
+
+
+def test_small_segments_are_sorted_apart_but_not_searched(monkeypatch):
+    found = first_passes(monkeypatch)
+    rng = np.random.default_rng(7)
+    x = rng.random((40_000, 2))
+    cqsa.log_sum_exp(x, x, score=NARROW, mask=cqsa.segments(np.maximum(np.arange(len(x)) - 20_000, 0) // 400))
+    cqsa.log_sum_exp(x, x, score=NARROW, mask=cqsa.segments(rng.integers(500, size=len(x))))
+    assert found == [("sorted", 1), ("sorted", 0)]
+
+
+@pytest.mark.parametrize("is_inverse", [False, True])
+def test_only_points_that_are_in_order_keep_it(monkeypatch, is_inverse):
+    found = first_passes(monkeypatch)
+    rng = np.random.default_rng(8)
+    times = rng.exponential(size=(30_000, 1)).cumsum(axis=0)
+    folds = cqsa.segments(np.arange(len(times)) // 10_000)
+    interleaved = times.reshape(4, -1).T.reshape(-1, 1)
+    for x in (times, rng.permutation(times), interleaved):
+        cqsa.log_sum_exp(x, x, score=cqsa.gaussian(3), mask=~folds if is_inverse else folds)
+    assert [method for method, _ in found] == ["stored", "sorted", "sorted"]
+
+
+@pytest.mark.parametrize("other", ["lengths", "diagonal"])
+def test_folds_are_found_beside_another_mask(verdicts, other):
+    x = np.random.default_rng(9).random((3000, 2))
+    ids = np.arange(len(x)) // 700
+    is_visible = ids[:, None] != ids
+    if other == "lengths":
+        is_visible[:, 2500:] = False
+    mask = ~cqsa.segments(ids) & (cqsa.lengths([2500]) if other == "lengths" else ~cqsa.window(0, 0))
+    sums = cqsa.log_sum_exp(x, x, score=NARROW, mask=mask)
+    assert skipped(verdicts, "sorted", share=0.3)
+    scores = np.where(is_visible, dense_scores(lambda squared_distance: -squared_distance / 8e-6, x, x), -np.inf)
+    np.testing.assert_allclose(sums, np.logaddexp.reduce(scores, axis=1), 1e-9, 1e-9)
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_the_sample_sees_that_labels_with_a_finite_penalty_can_skip(monkeypatch, is_copy):
+    found = first_passes(monkeypatch)
+    rng = np.random.default_rng(10)
+    x = rng.random((13_000, 2))
+    score = labelled(lambda s, a, b: np.where(a == b, -s / 8e-6, -1e30), cqsa.table(rng.integers(100, size=len(x))))
+    cqsa.log_sum_exp(x.copy() if is_copy else x, x, score=score)
+    assert found == [("sorted", 1)]
