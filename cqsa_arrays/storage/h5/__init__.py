@@ -3,6 +3,7 @@
 These modules import h5py, which is slow to load. So each is imported at its first use, as in ``h5.links.find``.
 """
 
+from importlib.util import find_spec
 from types import ModuleType
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,6 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> ModuleType:
-    if name.startswith("_"):  # doctest and inspect probe such names
+    if find_spec(f"{__name__}.{name}") is None:  # pickle, doctest and inspect probe all modules
         raise AttributeError(name)
     return preload(f"{__name__}.{name}")
