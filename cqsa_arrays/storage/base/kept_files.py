@@ -1,6 +1,7 @@
 """Keep the files that a call opens, and what it has learnt from them: each opening costs a round trip to a disk.
 
 Each use compares the status of the file, so a call sees what it would see if it opened the file again.
+A file closes with its last reference, and not by force, because another thread may just have asked for it.
 """
 
 from __future__ import annotations
@@ -32,7 +33,6 @@ class _Kept(NamedTuple):
     value: Any
     version: Hashable
     locking: object = None
-    close: Callable[[Any], object] = id  # most values need no closing
 
 
 class _Call:
@@ -50,12 +50,6 @@ class _Call:
         if len(alike) < MAX_ALIKE and not _OF_JOB.search(path):
             alike.add(path)
         return path in alike and not self.is_stopped
-
-    def close(self, paths: Collection[str]) -> None:
-        for path in list(paths):
-            kept = self.files.pop(path, None)
-            if kept is not None:
-                kept.close(kept.value)
 
 
 # By the thread that has made the call. There is no lock, because a caller may hold that of h5py.
@@ -77,8 +71,7 @@ def keeps_files[**P, T](function: Callable[P, T]) -> Callable[P, T]:
             return function(*args, **kwargs)
         finally:
             _CALLS.pop(thread, None)
-            if call.files:
-                call.close(call.files)
+            call.files.clear()  # a traceback would keep them
 
     return keeping
 
@@ -90,7 +83,8 @@ def keeping_only(paths: Collection[str]) -> Iterator[None]:
     earlier = call.needed
     try:
         call.needed = set(paths)
-        call.close(call.files.keys() - call.needed)
+        for path in set(call.files) - call.needed:
+            call.files.pop(path, None)
         yield
     finally:
         call.needed = earlier
@@ -100,10 +94,10 @@ def stop_keeping_files() -> None:
     """Close the files that this call keeps, and let it keep no more."""
     call = _CALLS.get(get_ident()) or _Call()
     call.is_stopped = True
-    call.close(call.files)
+    call.files.clear()
 
 
-def kept_file[T](path: str, locking: object, open_file: Callable[[], T], close: Callable[[T], object] = id) -> T | None:
+def kept_file[T](path: str, locking: object, open_file: Callable[[], T]) -> T | None:
     """Return the file at ``path`` that a call keeps, after opening it if necessary; None if no call would keep it."""
     keeper = _keeper_of(path)
     if keeper is None:
@@ -111,13 +105,11 @@ def kept_file[T](path: str, locking: object, open_file: Callable[[], T], close: 
     call, path, version = keeper
     kept = call.files.get(path)
     if kept is None or kept.version != version or locking not in (kept.locking, ANY_LOCKING):
-        call.close([path])  # first, or HDF5 would go on using what it has read
+        del kept
+        call.files.pop(path, None)  # first, or HDF5 would go on using what it has read
         if len(call.files) >= MAX_FILES:
             return None
-        opened = _Kept(open_file(), version, locking, close)
-        kept = call.files.setdefault(path, opened)
-        if kept is not opened:  # another thread was quicker
-            close(opened.value)
+        kept = call.files[path] = _Kept(open_file(), version, locking)
     file: T = kept.value
     return file
 

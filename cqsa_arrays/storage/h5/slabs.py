@@ -94,7 +94,7 @@ def open_beside_netcdf(path: str) -> h5py.File:
 
 def shared_handle(path: str, locking: bool | str | None, open_file: Callable[[], h5f.FileID]) -> h5f.FileID:
     """Return a new handle of the file that a call keeps, or else open it. Each handle is closed by itself."""
-    kept = kept_file(path, locking, open_file, h5f.FileID.close)
+    kept = kept_file(path, locking, open_file)
     return open_file() if kept is None else kept.reopen()
 
 

@@ -392,7 +392,7 @@ def open_array(file: str, name: str, argument: str) -> Any:
     try:
         if zipped:
             open_store = partial(zarr.storage.ZipStore, store, mode="r")
-            archive = kept_file(store, None, open_store) or open_store()  # it closes with its last array
+            archive = kept_file(store, "archive", open_store) or open_store()  # no reader of HDF5 may get it
             array = zarr.open_array(archive, path=_zipped_arrays(store)[name], mode="r")
         else:
             array = remembered(file, ("array", attributes_time_ns(file)), partial(zarr.open_array, store, mode="r"))
