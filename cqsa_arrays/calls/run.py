@@ -67,7 +67,6 @@ logger = logging.getLogger("cqsa_arrays")
 
 
 @warns_of_lost_threads
-@keeps_files
 def run_call(request: Request) -> dict[str, Any]:
     """Run a call, and return its results by name. A small call like an earlier one skips the checks and the plan."""
     request, restore_batches = merged_batches(checked_request(request))
@@ -469,7 +468,7 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
     progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan
     report = None
-    with closing(progress), closing(results), releasing_idle_files(job.inputs):
+    with closing(progress), closing(results), releasing_idle_files(job.inputs.named.values()):
         while report is None:
             try:
                 report = run_lanes(plan, job.inputs, results, progress)

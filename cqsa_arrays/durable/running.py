@@ -139,7 +139,7 @@ def _join_job(setup: Setup, stop: Stop) -> Ended:
         done_pairs = _done_pairs(opened)
         progress = setup.progress(done_pairs)
         progress_scope = nullcontext() if setup.share.has_siblings else closing(progress)  # siblings share the display
-        with opened.detecting_end(), progress_scope, releasing_idle_files(setup.inputs):
+        with opened.detecting_end(), progress_scope, releasing_idle_files(setup.inputs.named.values()):
             ended = replace(claim_and_run_lanes(opened, progress), done_pairs=done_pairs)
         try:
             if setup.share.finishes and not ended.left:

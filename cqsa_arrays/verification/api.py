@@ -36,7 +36,7 @@ from ..planner.sample import HeadChoice
 from ..scoring.attention import Attention
 from ..storage import DiskArray, Locking, dataset_in, describe
 from ..storage.base.dtypes import SUPPORTED
-from ..storage.base.kept_files import keeps_files
+from ..storage.base.kept_files import keeps_files, stop_keeping_files
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.integrity import coordinate_hash
@@ -383,6 +383,8 @@ def opened_inputs(
     """
     call = stored_call(path, locking)
     call.read_attention()  # fail before the inputs are read
+    if depth == "full":
+        stop_keeping_files()  # they would stay locked while all inputs are hashed
     named = named_inputs(named or {}, call.inputs)
     arrays = {}
     finders: dict[Locking, Finder] = {}  # a finder opens the same parts only once

@@ -12,6 +12,8 @@ import numpy as np
 from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
 from ..storage import describe_argument
+from ..storage.base.kept_files import keeping_only
+from ..storage.parts.sources import MAX_OPEN
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
 from .block_reading import BlockReader, block_reader
@@ -38,8 +40,20 @@ def compare_arrays(out: Any, reference: Any, tolerance: Tolerance | float | None
     length = _BLOCK_ELEMENTS // math.prod(shape[axis + 1 :])
     blocks = product(np.ndindex(shape[:axis]), Range(0, shape[axis]).split(length))
     block = (*[1] * axis, length, *shape[axis + 1 :])
-    with block_reader(out, block, "out") as read_out, block_reader(reference, block, "reference") as read_reference:
+    with (
+        keeping_only(_opened_for_slices(out) + _opened_for_slices(reference)),
+        block_reader(out, block, "out") as read_out,
+        block_reader(reference, block, "reference") as read_reference,
+    ):
         return _compare_blocks(read_out, read_reference, blocks, shape, tolerance)
+
+
+def _opened_for_slices(array: Any) -> list[str]:
+    """Return the files that a library would open for each slice of ``array``. Others must not stay locked."""
+    stored = describe_argument(array).stored
+    if stored is None or stored.offset is not None or len(stored.parts) > MAX_OPEN:
+        return []
+    return [file.path for file in stored.files]
 
 
 def is_integer(array: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ..engine import Inputs
+from ..storage.arguments.changes import releasing_idle_files
 from .attention_rows import attention_reference, compare_rows
 from .checks import Computation, RowChoice, StoredArrays, check_outputs, row_count, tolerance_dtype, with_rows
 from .coverage import out_of
@@ -33,10 +34,11 @@ def check_sample(
         report = compare_rows(out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype)
         return out_of(report, row_count(outputs["out"]))
 
-    report = check(rows)
-    if seed is None:
-        return report
-    tokens = RowSearch(computation, outputs, arrays, rows, seed, max_places).find(all_nan_outputs(report))
-    if not tokens.size:
-        return report
-    return check(with_rows(rows, tokens))
+    with releasing_idle_files([*computation.inputs.named.values(), *outputs.named.values()]):
+        report = check(rows)
+        if seed is None:
+            return report
+        tokens = RowSearch(computation, outputs, arrays, rows, seed, max_places).find(all_nan_outputs(report))
+        if not tokens.size:
+            return report
+        return check(with_rows(rows, tokens))

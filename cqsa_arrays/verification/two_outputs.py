@@ -19,6 +19,7 @@ from ..operations.attention.reference.rounding import DEVIATIONS
 from ..planner.protocols import Verified
 from ..scoring.ranges import Range
 from ..storage import Layout, LazyArray, Locking, TokenSource, dataset, describe_argument, split_reference
+from ..storage.arguments.changes import releasing_idle_files
 from ..storage.arguments.same_arrays import refuse_same_array
 from ..storage.grids.patches import Patches
 from ..system.errors import ArgumentError, StorageError
@@ -127,6 +128,7 @@ def _compare_outputs(
         arrays = [(result.array(pair.name), reference.array(pair.name)) for pair in pairs]
         refuse_same_array(arrays)
         refuse_other_order(arrays)
+        stack.enter_context(releasing_idle_files(source for pair in pairs for source in (pair.got, pair.other)))
         max_tokens = _max_tokens(reference, pairs[0].other)
         compared = [(pair, pair.differences(max_tokens=max_tokens)) for pair in pairs]
         errors = tuple(differences.errors for _, differences in compared)

@@ -4,6 +4,7 @@ import os
 import shutil
 from collections import Counter
 
+import dask.array as da
 import h5py
 import netCDF4
 import numpy as np
@@ -14,8 +15,13 @@ import zarr
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run
 from cqsa_arrays.durable import running
-from cqsa_arrays.storage import dataset
-from cqsa_arrays.storage.base.kept_files import MAX_ALIKE, keeps_files
+from cqsa_arrays.storage import dataset, h5
+from cqsa_arrays.storage.base.kept_files import MAX_ALIKE, keeps_files, stop_keeping_files
+from cqsa_arrays.storage.h5 import slabs
+from cqsa_arrays.verification import arrays
+from cqsa_arrays.verification.api import Finder
+from cqsa_arrays.verification.checks import Computation
+from cqsa_arrays.verification.output_differences import OutputPair
 
 TOKENS = 40
 _RNG = np.random.default_rng(0)
@@ -222,3 +228,72 @@ def test_a_result_is_written_into_the_file_of_its_named_inputs(form):
         cqsa.attention(*map(x, "qkv"), out=file.create_dataset("out", expected.shape, expected.dtype))
     assert open_files() == set()
     np.testing.assert_allclose(cqsa.open("in.h5:/out")[...], expected, atol=1e-12)
+
+
+def test_verify_and_compare_do_not_lock_contiguous_files_while_they_read(monkeypatch):
+    x = in_hdf5().__add__
+    for out in ("out.h5", "other.h5"):
+        cqsa.attention(*map(x, "qkv"), out=out)
+    seen = {}
+
+    def watch(owner, name):
+        real = getattr(owner, name)
+        seen[name] = []
+        monkeypatch.setattr(owner, name, lambda *a, **k: seen[name].append(open_files()) or real(*a, **k))
+
+    watch(Computation, "expected")
+    watch(OutputPair, "differences")
+    watch(arrays, "_compare_blocks")
+    assert cqsa.verify("out.h5").passed
+    assert cqsa.compare("out.h5", "other.h5").passed
+    assert not cqsa.compare(x("q"), x("k")).passed
+    assert all(files and not any(files) for files in seen.values()), seen
+
+
+def test_a_full_check_does_not_lock_the_inputs_that_it_hashes(monkeypatch):
+    CALLS["durable"](in_hdf5().__add__)
+    seen = []
+    find = Finder.find
+    monkeypatch.setattr(Finder, "find", lambda *given: seen.append(open_files()) or find(*given))
+    assert cqsa.verify("out.h5", check_inputs="full").passed
+    assert seen == [set()] * 3
+
+
+class OpensForEachSlice:
+    shape, dtype, ndim = DATA.k.shape, DATA.k.dtype, 2
+
+    def __getitem__(self, key):
+        with h5py.File("in.h5", "r", swmr=True) as file:
+            return file["k"][key]
+
+
+@pytest.mark.parametrize("wrap", [lambda array: array, da.from_array, lambda array: xr.DataArray(da.from_array(array))])
+@pytest.mark.parametrize(
+    "call",
+    [
+        cqsa.compare,
+        lambda q, k: cqsa.attention(q, k, k, score=cqsa.gaussian(1.0), out="out.h5"),
+        lambda q, k: cqsa.kernel_matrix(q, k, score=cqsa.gaussian(1.0)),
+    ],
+)
+def test_a_lazy_array_may_open_the_file_of_another_input_in_its_own_mode(call, wrap):
+    call(in_hdf5() + "q", wrap(OpensForEachSlice()))
+
+
+def test_a_shared_file_stays_usable_when_its_call_lets_go_of_it(monkeypatch):
+    """Threads share the files of a call, which may end at any time."""
+    kept_file = slabs.kept_file
+
+    def taken_away(*arguments):
+        file = kept_file(*arguments)
+        stop_keeping_files()
+        return file
+
+    monkeypatch.setattr(slabs, "kept_file", taken_away)
+    assert cqsa.open(in_hdf5() + "q").shape == DATA.q.shape
+    assert open_files() == set()
+
+
+def test_the_lazy_package_of_hdf5_code_can_be_probed():
+    """To find the module of a ufunc, pickle asks all modules for its name."""
+    assert not hasattr(h5, "erf")

@@ -167,10 +167,10 @@ def files_behind(source: Source) -> tuple[str, ...]:
     return tuple(dict.fromkeys(paths))
 
 
-def releasing_idle_files(inputs: Inputs) -> AbstractContextManager[None]:
-    """Let a call keep only the files that libraries hold open for ``inputs`` anyway, and unlock the rest."""
+def releasing_idle_files(sources: Iterable[Source]) -> AbstractContextManager[None]:
+    """Let a call keep only the files that libraries hold open for ``sources`` anyway, and unlock the rest."""
     paths: list[str] = []
-    for converted in inputs.named.values():
+    for converted in sources:
         source = converted.innermost
         if isinstance(source, PartsInput):
             parts = source.files.array.parts

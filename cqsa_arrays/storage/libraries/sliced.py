@@ -27,6 +27,7 @@ from ..base.archives import READ_ERRORS
 from ..base.chunk_grid import ChunkGrid
 from ..base.dtype_advice import column_advice
 from ..base.dtypes import SUPPORTED, copy_elements
+from ..base.kept_files import stop_keeping_files
 from ..base.layout import PAIR_INPUTS, Layout
 from ..base.overlap import share_elements
 from ..metadata.advice import conversion_advice
@@ -52,7 +53,7 @@ from .backing import backing_arrays
 from .blosc_chunks import with_checked_chunks
 from .changing_rows import refuse_changing_rows
 from .chunk_shapes import chunks_of, only_divides, stored_chunks_of
-from .dask_arrays import computed, with_kept_locks
+from .dask_arrays import computed, dask_array_in, with_kept_locks
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
 from .key_vectors import has_key_pieces, piece_keys
@@ -227,6 +228,8 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
 def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Return the slice of a ``sliceable`` array as a dense NumPy array, masked or not, without applying attributes."""
+    if _is_foreign(array) or dask_array_in(array) is not None:
+        stop_keeping_files()  # the user's code may open them in another mode, which HDF5 would refuse
     if _is_foreign(array):
         return _foreign_slice(array, key, argument)
     # Every caller refuses text, and needs only its type and shape for that. HDF5 refuses a view of it as numbers.
