@@ -85,7 +85,6 @@ class Argument:
 
     is_name: ClassVar[bool] = False
     is_patches: ClassVar[bool] = False
-    is_source: ClassVar[bool] = False
     # Whether an attribute of the stored array may state its layout.
     may_state_layout: ClassVar[bool] = False
 
@@ -222,6 +221,11 @@ class Argument:
     def is_plain(self) -> bool:
         """Whether it is an array in memory whose axes and elements mean what they do in NumPy."""
         return self.layout is None and is_plain(self.given)
+
+    @property
+    def is_source(self) -> bool:
+        """Whether it is an open source, which stands for the result of an earlier pass."""
+        return isinstance(self.given, TokenSource)
 
     @property
     def is_of_numpy(self) -> bool:

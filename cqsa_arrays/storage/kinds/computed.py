@@ -1,4 +1,4 @@
-"""Arrays that are computed as they are read: those of Dask, our own patches, and results of earlier passes."""
+"""Arrays that are computed as they are read: those of Dask, and our own patches."""
 
 from __future__ import annotations
 
@@ -49,13 +49,3 @@ class MadeSource(Argument):
     def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         source: TokenSource = self.given.source(self.role, layout)
         return source
-
-
-class OpenSource(Argument):
-    """A source that stands for the result of an earlier pass."""
-
-    is_source = True
-
-    @staticmethod
-    def accepts(given: Any) -> bool:
-        return isinstance(given, TokenSource)

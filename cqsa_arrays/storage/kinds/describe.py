@@ -10,7 +10,7 @@ import numpy as np
 
 from .argument import Argument
 from .column import ResultOfUfunc
-from .computed import DaskArray, MadeSource, OpenSource
+from .computed import DaskArray, MadeSource
 from .file_libraries import H5netcdfVariable, NetcdfVariable, TablesArray, TensorStoreArray, ZarrArray
 from .hdf5 import Hdf5Dataset, Hdf5View
 from .labelled import Frame, LabelledArray, XarrayArray
@@ -37,7 +37,6 @@ KINDS: tuple[type[Argument], ...] = (
     OpenedArray,
     Patched,
     MadeSource,
-    OpenSource,
     ResultOfUfunc,
     Hdf5Dataset,
     Hdf5View,

@@ -14,7 +14,6 @@ import numpy as np
 
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
-from ...system.lazy_loading import preload
 from .. import flat, h5
 from ..base.dtypes import BFLOAT16
 from ..base.kept_files import remembered, stop_keeping_files
@@ -100,7 +99,6 @@ class PartInspector:
         if not is_hdf5(path):
             return self._inspect(path, name)
         check_locking(self._locking)
-        _preload_hdf5()
         seen = h5.lookalikes.outline(path, name, self._locking)
         if seen is None:
             return self._inspect(path, name)
@@ -358,15 +356,9 @@ def check_locking(locking: object) -> None:
         raise ArgumentError("locking", repr(locking), "True, False, 'best-effort' or None", remedy)
 
 
-def _preload_hdf5() -> None:
-    for name in ("links", "slabs", "stored", "chunked", "virtual", "lookalikes", "growth", "open_virtual", "boxes"):
-        preload(f"cqsa_arrays.storage.h5.{name}")
-
-
 @contextmanager
 def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
     """Open the file at ``path`` for reading in h5py. Errors of h5py are raised as StorageError."""
-    _preload_hdf5()
     check_locking(locking)
     with as_storage_error(path, "Check the path.", (OSError, ValueError)):  # a null character or a lone surrogate
         mode = os.stat(path).st_mode

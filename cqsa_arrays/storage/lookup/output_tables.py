@@ -50,10 +50,8 @@ def _stored_numbers(path: str, locking: Locking, table: BinaryTable) -> np.ndarr
             pieces = (f"{table.name}_{start}" for start in range(0, table["length"], TABLE_PIECE))
             return np.hstack([attributes[piece] for piece in takewhile(lambda piece: piece in attributes, pieces)])
         dataset = h5.links.find(file, name, "path")
-        if (
-            isinstance(dataset, h5.links.External) or dataset.is_virtual or dataset.external
-        ):  # these would open other files
-            return None
+        if isinstance(dataset, h5.links.External) or dataset.is_virtual or dataset.external:
+            return None  # these would open other files
         # Release 0.11.0 may store each number as an array of one element. A copy through NumPy makes that an axis.
         if dataset.dtype.base != table.dtype or dataset.shape is None:
             return None
