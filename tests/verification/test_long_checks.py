@@ -257,6 +257,12 @@ def test_the_temporaries_of_each_tile_do_not_fault_again():
     assert in_fresh_process(page_faults_of_a_second_check, steady_heap=False) < 10_000  # 500 for each array of 20 tiles
 
 
+def test_a_check_that_takes_a_fraction_of_a_second_does_not_compile_the_bounds(monkeypatch):
+    monkeypatch.setattr(NumbaSumsAndBounds, "load", None)
+    x = Blocks(np.random.default_rng(0).normal(size=(1, 1, 20_000, 3)))
+    reference.reference_rows(x, x, x, np.arange(256), attention=Attention(Full(), PRODUCT), arithmetic="float32")
+
+
 def test_the_first_rows_of_a_long_causal_check_use_the_compiled_bounds(monkeypatch):
     monkeypatch.setattr(reference, "_ROWS_AT_ONCE", 2)
     monkeypatch.setattr(reference, "_COMPILED_BOUNDS_PAIRS", 1000)

@@ -24,7 +24,7 @@ REPEAT_TOKENS = 4096
 """Number of consecutive keys among which equal ones are searched."""
 
 COMPILED_ROWS = 32
-"""Number of rows that the compiled loops take at once. They share the transposed keys and values."""
+"""Number of rows that the compiled loops of a long check take at once. They share the transposed keys and values."""
 
 # What is rounded on the way to a distance, beside its square: a difference, a factor, and their product.
 _ROUNDED_OF_DISTANCE = 4.0
