@@ -39,10 +39,13 @@ class GridTile(NamedTuple):
     width: int
 
 
-def tile_shape(rows: int, threads: int, head_dim: int, value_dim: int) -> tuple[int, int]:
-    """Return the numbers of rows and keys in a tile, if ``threads`` share ``rows``. Only its keys affect the bits."""
+def tile_shape(rows: int, threads: int, head_dim: int, value_dim: int, *, lean: bool) -> tuple[int, int]:
+    """Return the numbers of rows and keys in a tile, if ``threads`` share ``rows``. Only its keys affect the bits.
+
+    A ``lean`` tile does not grow, because the budget has no room for that.
+    """
     tokens = MAX_TILE_ELEMENTS // max(1, head_dim + value_dim)
-    steps = min(MAX_TILE_ROWS, tokens, rows // (TILES_PER_THREAD * threads)) // TILE_ROW_STEP
+    steps = 1 if lean else min(MAX_TILE_ROWS, tokens, rows // (TILES_PER_THREAD * threads)) // TILE_ROW_STEP
     tile_rows = min(max(1, steps) * TILE_ROW_STEP, max(MIN_TILE_ROWS, tokens))
     return tile_rows, min(MAX_TILE_KEYS, max(MIN_TILE_KEYS, tokens))
 
@@ -62,9 +65,9 @@ def grid_tile_shape(mask: Mask, head_dim: int, value_dim: int) -> GridTile | Non
     return GridTile(max(1, rows), layers, width)
 
 
-def thread_bytes(attention: Attention, rows: int, threads: int, head_dim: int, value_dim: int) -> int:
+def thread_bytes(attention: Attention, rows: int, threads: int, head_dim: int, value_dim: int, *, lean: bool) -> int:
     """Return a bound on the memory that each of the ``threads`` allocates for query chunks of ``rows`` rows."""
-    tile_rows, keys = tile_shape(rows, threads, head_dim, value_dim)
+    tile_rows, keys = tile_shape(rows, threads, head_dim, value_dim, lean=lean)
     mask = attention.mask
     grid_tile = grid_tile_shape(mask, head_dim, value_dim)
     if grid_tile:

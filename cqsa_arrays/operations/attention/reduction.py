@@ -131,7 +131,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         dtype = problem.compute_dtype
         dims = problem.head_dim, problem.value_dim
         if self.uses_numba:
-            size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, sizes.threads, *dims))
+            lean = sizes.lean_scratch
+            size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, sizes.threads, *dims, lean=lean))
             return (Buffer("temporaries", "tiles of the kernel", MEMORY, (sizes.threads, size_bytes), "uint8"),)
         if is_symmetric(problem, sizes):
             quorum = sizes.query_heads, sizes.key_slots, min(sizes.key_chunk, problem.key_tokens)
@@ -167,7 +168,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         if self.uses_numba:
-            return numba_kernel.NumbaKernel(sizes.threads)
+            return numba_kernel.NumbaKernel(sizes.threads, lean=sizes.lean_scratch)
         if is_symmetric(problem, sizes):
             return cpu.SymmetricAttention(problem, slots_of)
         diagonals = self.diagonals(problem)

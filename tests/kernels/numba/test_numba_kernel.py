@@ -181,7 +181,26 @@ def test_a_narrow_window_scores_few_hidden_keys(monkeypatch):
 
 
 def test_tall_tiles_leave_work_for_every_thread():
-    assert [tile_shape(1024, threads, 64, 64)[0] for threads in (1, 2, 4, 8, 64)] == [128, 128, 64, 32, 32]
+    rows = [tile_shape(1024, threads, 64, 64, lean=False)[0] for threads in (1, 2, 4, 8, 64)]
+    assert rows == [128, 128, 64, 32, 32]
+
+
+def test_a_job_resumes_with_short_tiles_if_tall_ones_do_not_fit(monkeypatch, tmp_path):
+    source = tmp_path / "in.h5"
+    with h5py.File(source, "w") as file:
+        file.update(zip("qkv", np.random.default_rng(4).normal(size=(3, 2000, 8)), strict=True))
+    inputs = [f"{source}:/{name}" for name in "qkv"]
+    out = tmp_path / "out.h5"
+    options = cqsa.Options(kernel="numba", threads=1)
+    shapes = scored_tiles(monkeypatch)
+    whole = cqsa.attention(*inputs, out=tmp_path / "whole.h5", options=options)
+    assert max(rows for rows, _ in shapes) == 128
+    assert main(["attend", str(source), "-o", str(out), "--kernel", "numba", "--threads", "1", "--prepare"]) == 0
+    memory = cqsa.plan(*inputs, out=tmp_path / "other.h5", options=options).memory_bytes - (3 << 20)
+    shapes.clear()
+    resumed = cqsa.resume(out, memory=memory, device="cpu")
+    assert max(rows for rows, _ in shapes) == 32
+    np.testing.assert_array_equal(resumed[...], whole[...])
 
 
 def test_a_job_keeps_its_kernel_and_its_bits(files, capsys):

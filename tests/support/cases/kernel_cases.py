@@ -164,7 +164,8 @@ def run_simply(queries, query_start, blocks, *, diagonal, scale, state=None):
     """The state of the Numba kernel, likewise."""
     if state is None:
         state = BlockStatistics.empty(queries.shape[:3], blocks[0].values.shape[3], queries.dtype)
-    state, kernel = BlockStatistics(state.acc.copy(), state.m.copy(), state.l.copy()), NumbaKernel(1)
+    state = BlockStatistics(state.acc.copy(), state.m.copy(), state.l.copy())
+    kernel = NumbaKernel(1, lean=False)
     accumulate(kernel, queries, query_start, blocks, state, attention=attention_of(diagonal, scale), done=nothing)
     kernel.close()
     return state
