@@ -429,10 +429,10 @@ class PointPass(FirstPass):
 
     def _bounded(self, side: Side, settings: Settings) -> Side:
         """Return a ``side`` as the search bounds it. Within a segment of equal labels, their tables do not count."""
-        has_labels = (
+        compares_labels = (
             settings.sorts and self._ordering.segments is not None and self._ordering.segments.score is not None
         )
-        return replace(side, tables=None) if has_labels else side
+        return replace(side, tables=None) if compares_labels else side
 
     def _in_search_order(self, settings: Settings) -> Arranged:
         """Return the inputs as the search needs them: sorted in space, or left as they are stored."""
