@@ -116,6 +116,7 @@ class FirstPass(ABC):
     expected_runs: int = 1  # how often the plan will run; every run gains from this one pass
     spread_bits: np.ndarray | None = None
     by_segments: bool | None = None  # whether the job whose verdict it repeats has sorted its points by segments
+    may_spill: bool = False  # whether the kernel can compute in strips, so that sorted points may lie in files
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""

@@ -31,10 +31,14 @@ HAS_INFINITE_VALUE = 4
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """The ``threads`` of the first pass, and the size of the arrays on which each works."""
+    """The ``threads`` of the first pass, and the size of the arrays on which each works.
+
+    Long loops call ``advance`` with the share of the whole pass that they have just done. It may raise to stop it.
+    """
 
     threads: int
     slice_bytes: int
+    advance: Callable[[float], None] = lambda share: None
 
     @classmethod
     def within(cls, room_bytes: int, threads: int, min_slice_bytes: int) -> Resources:

@@ -60,6 +60,14 @@ class ScratchFile:
         if not has_free_space(folder, missing_bytes):
             raise StorageError(f"scratch: {folder} has no room for {format_bytes(missing_bytes)}. {_NO_ROOM_REMEDY}")
 
+    def resize(self, size_bytes: int) -> None:
+        """Cut the file, or extend it with zeros if the disk has room for them."""
+        self.require_space(size_bytes)
+        try:
+            os.ftruncate(self.raw.descriptor, size_bytes)
+        except OSError as error:
+            raise StorageError(f"scratch: {error}. {_remedy_for(error)}") from error
+
     def write(self, array: np.ndarray, position: int) -> None:
         raw = self.raw
         try:
