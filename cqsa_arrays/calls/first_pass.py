@@ -112,7 +112,15 @@ def _pass_with(checked: Pass, visibility: Visibility, tables: TokenTables | None
         keys_are_rows=reduction.axis_of("k") == ROWS,
         break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
         expected_runs=request.state.expected_runs,
+        may_spill=pass_class is PointPass and tables is None and _takes_strips(checked),
     )
+
+
+def _takes_strips(checked: Pass) -> bool:
+    """Whether sorted points can be computed in strips, which need the CPU and the rectangular cover."""
+    request = checked.request
+    asks_for_cqs = request.options.cover == "cqs" or request.options.chunks is not None
+    return Scored.of(request.reduction).takes_strips and not checked.gpus and not asks_for_cqs
 
 
 def _sources_along(checked: Pass, points: str) -> dict[str, TokenSource]:

@@ -38,6 +38,8 @@ from .skipping_warning import warn_of_most_pairs
 logger = logging.getLogger("cqsa_arrays")
 # A call that skips may still get a warning, if it computes more than this share of its pairs.
 MOST_PAIRS = 0.5
+# The memory in which the check of an unfinished job sorts its inputs again, if they may spill.
+CHECK_ROOM_BYTES = 256 << 20
 
 
 def possible_first_pass(checked: Pass) -> FirstPass | None:
@@ -205,6 +207,8 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
         expected = "the CPU, where this job has sorted its points"
         sentence = f"this job has sorted its points on the CPU, so it cannot continue on {job.plan.device}"
         raise ArgumentError("device", job.plan.device, expected, USE_THE_CPU, sentence=sentence)
+    if job.request.dry_run and isinstance(stored, dict) and stored.get("strip"):  # a check has no budget of its own
+        first = replace(first, room_bytes=min(first.room_bytes, CHECK_ROOM_BYTES))
     if job.request.options.progress and job.attention.bias is None:
         logger.info("restoring the order of the points and the list of near keys")
     wait_for_inputs(job)
@@ -234,6 +238,6 @@ def with_verdict(job: Job, verdict: Verdict) -> Job:
     inputs = job.inputs if verdict.order is None else verdict.order.inputs
     attention = verdict.applied_to(dense.definition)
     problem = arguments.build_problem(dense.reduction, inputs, dense.result, attention, job.gpu)
-    plan = plan_problem(replace(job, inputs=inputs), replace(problem, skipping=verdict), job.gpus)
+    plan = plan_problem(replace(job, inputs=inputs), problem.with_skipping(verdict), job.gpus)
     # The plan may be the cached one of another thread, whose verdict is equal but has other sorted values.
     return replace(job, plan=replace(plan, problem=replace(plan.problem, skipping=verdict)))

@@ -34,6 +34,7 @@ from .results import OutputResults
 from .schedule import Work
 from .statefile import StateFile
 from .states import HostStates
+from .strips import StripKernel
 
 # Inputs are read this far ahead, so that the disk stays busy during short steps.
 READ_AHEAD_BYTES = 64 << 20
@@ -73,6 +74,8 @@ class HostResident(Resident):
         stack.callback(self._drop_loading)
         self._results = results
         self._kernel = stack.enter_context(closing(problem.reduction.host_kernel(problem, sizes, slots_of)))
+        if problem.strips is not None:
+            self._kernel = StripKernel(self._kernel, problem)
 
         # The result's own memory may hold the first field of the states.
         accumulator = results.accumulator if plan.states_in_result else None

@@ -10,6 +10,7 @@ import numpy as np
 
 from ..planner import Problem
 from ..scoring.ranges import Range
+from ..skipping.arrays import Array
 from ..storage.grids.missing import UNPACKED_CELLS, MissingCells
 from ..storage.grids.source import PatchSource, patches_in
 from ..storage.sources.inputs import Inputs
@@ -41,7 +42,7 @@ class MissingRows:
     """The rows of a run that belong to missing ``cells``. If the run has sorted them, ``order`` has each row's cell."""
 
     cells: MissingCells
-    order: np.ndarray | None
+    order: Array | None
 
     @classmethod
     def of(cls, problem: Problem, inputs: Inputs) -> MissingRows | None:
@@ -53,7 +54,7 @@ class MissingRows:
 
     def at(self, rows: np.ndarray) -> np.ndarray:
         """Return which of the ``rows`` are missing."""
-        return self.cells.at(rows if self.order is None else self.order[rows])
+        return self.cells.at(rows if self.order is None else self.order.take(rows))
 
     def blank(self, block: Any, rows: Range) -> None:
         """Overwrite the missing rows of ``block``, a NumPy or CuPy array (1, 1, rows, ...) of the finished ``rows``."""

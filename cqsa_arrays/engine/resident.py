@@ -88,8 +88,11 @@ class Resident(ABC):
 
     @lazy_attribute
     def _names_along(self) -> dict[str, list[str]]:
-        """The names of the inputs along each axis."""
-        return {axis: list(self.problem.along(axis)) for axis in (ROWS, COLUMNS, WHOLE)}
+        """The names of the inputs along each axis, without those that strips read."""
+        unread = self.problem.strip_names
+        return {
+            axis: [name for name in self.problem.along(axis) if name not in unread] for axis in (ROWS, COLUMNS, WHOLE)
+        }
 
     def _columns(self, work: Work) -> list[InputBlock]:
         assert work.step is not None

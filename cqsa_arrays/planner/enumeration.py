@@ -45,6 +45,8 @@ LIGHT_KEY_FLOPS = 2048
 MAX_RESIDENT_BLOCKS = 64
 # Tiles of a streamed chunk on a GPU, each for a thread block: enough to fill it, and few enough to overlap the copies.
 DEVICE_CHUNK_TILES = 256
+# A tile of sorted points has about this many strips. Those at its ends are read twice.
+TILE_STRIPS = 8
 # With fewer tiles, lanes that get one more would take much longer than the others.
 MIN_SHORT_TILES_PER_LANE = 16
 # A group reads the keys that any of its batch entries sees. If an entry has more elements in its keys and values, a
@@ -285,6 +287,10 @@ def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int
     """Return the fewest query tiles to try. Without columns, short tiles are faster, because they stay in the cache."""
     blocked = Blocked.of(problem.reduction)
     block_rows = blocked.block_rows(problem, gpu=machine.gpu)
+    if problem.strips is not None:  # short tiles cost little, and let a job continue in a smaller budget
+        return min(
+            machine.tiles(problem.query_tokens), ceil_div(problem.query_tokens, TILE_STRIPS * problem.strips.max_rows)
+        )
     if block_rows is None:
         return 1
     batches, heads = group

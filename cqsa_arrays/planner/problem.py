@@ -20,6 +20,7 @@ from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
 from ..skipping.order import Order
+from ..skipping.strips import Strips
 from ..skipping.verdict import Verdict
 from ..storage.sources.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache
@@ -336,6 +337,22 @@ class Problem:
     def order(self) -> Order | None:
         """The order of the tokens, if they are sorted in space."""
         return None if self.skipping is None else self.skipping.order
+
+    @property
+    def strips(self) -> Strips | None:
+        """The strips in which sorted points are computed, if they are."""
+        intervals = intervals_of(self.definition.mask)
+        return intervals if isinstance(intervals, Strips) else None
+
+    @property
+    def strip_names(self) -> list[str]:
+        """The inputs that each strip reads for itself: all but the queries."""
+        return [] if self.strips is None else [name for name in self.named if name != "q"]
+
+    def with_skipping(self, verdict: Verdict) -> Problem:
+        """Return the problem with the ``verdict`` whose mask it has. Its plan needs no buffer for what strips read."""
+        unread = {name: replace(self.named[name], in_place=True, same_as="", pieces=None) for name in self.strip_names}
+        return replace(self.with_operands(**unread), skipping=verdict)
 
     def json_record(self) -> dict[str, Any]:
         """Return the problem as a record of ``system.json_text``."""

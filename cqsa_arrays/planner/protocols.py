@@ -41,6 +41,8 @@ class Scored(Ability):
     may_round_results: ClassVar[bool] = False
     # Whether the outputs are the "scores" and "indices" of keys, among which a key with NaN would come first.
     ranks_keys: ClassVar[bool] = False
+    # Whether its CPU kernel can compute sorted points strip by strip, so that these may lie in files.
+    takes_strips: ClassVar[bool] = False
 
     def oriented(self, problem: Problem) -> Attention:
         """Return the attention of rows over columns. The planner divides and counts the work by its mask."""

@@ -8,17 +8,20 @@ one for the hidden keys of each segment. Otherwise all tokens have one slot.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, cast
 
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.maps import allocate
+from .arrays import Array, Steps, Store
 from .clouds import HIDDEN, KINDS, ORDINARY, SPECIAL, UNDEFINED, kinds_of
+from .file_sort import FileSorter
 from .nan_values import spoiling_keys
-from .reading import HAS_NAN_POINT, IS_SPECIAL, Head, Resources, Side, read_block
+from .reading import HAS_NAN_POINT, IS_SPECIAL, SORT_SHARE, Head, Resources, Side, read_block
 from .segments import Segments
 from .spatial_order import CELL, sort_in_space
 from .tiers import Tiers
@@ -50,23 +53,23 @@ class Arrangement(NamedTuple):
     slots, GROUPS) counts the tokens of each group.
     """
 
-    order: np.ndarray
+    order: Array
     group_sizes: np.ndarray
 
     @classmethod
-    def empty(cls, side: Side, slots: int) -> Arrangement:
+    def empty(cls, side: Side, slots: int, store: Store) -> Arrangement:
         shape = side.points.shape[:3]
-        return cls(allocate(shape, np.int32), np.zeros((*shape[:2], slots, GROUPS), np.int64))
+        return cls(store.array(shape, np.int32), np.zeros((*shape[:2], slots, GROUPS), np.int64))
 
     def visible_keys(self, head: Head) -> int:
         """Return the number of keys that are not hidden."""
         return int(self.group_sizes[head].sum(axis=0)[KEY_KINDS != HIDDEN].sum())
 
-    def kinds(self, head: Head, of_groups: np.ndarray) -> np.ndarray:
+    def kinds(self, head: Head, of_groups: np.ndarray) -> Steps:
         """Return the kind of the token at each place. ``of_groups`` is ``KEY_KINDS`` or ``QUERY_KINDS``."""
         sizes = self.group_sizes[head]
         slots, groups = np.nonzero(sizes)
-        return of_groups[groups].repeat(sizes[slots, groups])
+        return Steps(np.append(0, sizes[slots, groups].cumsum()), of_groups[groups])
 
     def group_ends(self, head: Head) -> np.ndarray:
         """Return the place at which each group ends that has tokens."""
@@ -87,13 +90,55 @@ class _Parts(NamedTuple):
     stops: np.ndarray
 
 
+class Sorter(Protocol):
+    """Writes the order of one head. Its ``keys`` (int64) are given first, each with its token in the low bits."""
+
+    keys: Array
+
+    def begin(self, *, sorts_keys: bool) -> None:
+        """Read the points, and put the keys in ascending order unless they are."""
+
+    def sort_in_space(self, tree: Range, groups: Sequence[Range]) -> None:
+        """Sort some ``groups`` of places, which count from the start of the places of their ``tree``."""
+
+    def end(self) -> None: ...
+
+
+class _MemorySorter:
+    def __init__(self, side: Side, head: Head, order: Array, factors: np.ndarray, resources: Resources) -> None:
+        self.keys: Array
+        self.keys = self._entries = allocate(side.tokens, np.int64)
+        self._points = all_points(side, head, resources)
+        self._order = order
+        self._factors = factors
+        self._resources = resources
+
+    def begin(self, *, sorts_keys: bool) -> None:
+        if sorts_keys:
+            self._entries.sort()
+
+    def sort_in_space(self, tree: Range, groups: Sequence[Range]) -> None:
+        entries = self._entries[tree.slice]
+        sort_in_space(entries, self._points, groups, self._factors, self._resources, counts_from_lowest=False)
+
+    def end(self) -> None:
+        for some in self._resources.slices(len(self._entries), 8):
+            self._order[some.slice] = self._entries[some.slice] & (1 << TOKEN_BITS) - 1
+
+
+def sorts_in_memory(side: Side, room_bytes: int) -> bool:
+    """Whether the keys and points of one head fit ``room_bytes``."""
+    return side.tokens * (8 + side.point_bytes) <= room_bytes
+
+
 @dataclass(frozen=True, kw_only=True)
 class Arranger:
     """Arranges queries and keys. If the problem ``is_square``, both share one order.
 
     A query with a NaN coordinate may need only the first ``keys_for_nan`` visible keys, which then become special.
     0 means that it needs all keys. Reading the inputs takes up to ``spare_bytes``. If the heads ``share_order``,
-    they have the same points and show the same queries.
+    they have the same points and show the same queries. If it ``spills``, the orders lie in files that ``new_store``
+    makes, and a head that exceeds the spare bytes is sorted through files in ``scratch``.
     """
 
     queries: Side
@@ -106,29 +151,34 @@ class Arranger:
     spare_bytes: int
     segments: Segments | None
     share_order: bool
+    spills: bool
+    new_store: Callable[[], Store]
+    scratch: str | None
 
     def run(self) -> tuple[Arrangement, ...]:
         """Return the arrangements of the queries and of the keys, or their common one. Raises NoSkipping."""
         # To save memory, ``order`` holds the flags of the tokens first, then their groups, and only then the order.
         slots = slot_count(self.segments)
-        of_queries = Arrangement.empty(self.queries, slots)
+        of_queries = Arrangement.empty(self.queries, slots, self.new_store())
         self.queries.flag_all(of_queries.order, self.resources, self.spare_bytes)
-        for head in self.queries.heads:
-            of_queries.order[head] = self._query_kinds(head, of_queries.order[head])
+        with_undefined = {head for head in self.queries.heads if self._mark_queries(head, of_queries.order[head])}
 
-        of_keys = Arrangement.empty(self.keys, slots)
+        of_keys = Arrangement.empty(self.keys, slots, self.new_store())
         self.keys.flag_all(of_keys.order, self.resources, self.spare_bytes)
         for head in self.keys.heads:
-            of_keys.order[head] = self._key_kinds(head, of_keys.order[head], of_queries.order)
+            self._mark_keys(head, of_keys.order[head], with_undefined)
 
         if self.share_order:
-            self._share_kinds(of_queries.order)
-            self._share_kinds(of_keys.order)
-        np.multiply(of_keys.order, KINDS, out=of_keys.order)
+            self._share_kinds(cast(np.ndarray, of_queries.order))
+            self._share_kinds(cast(np.ndarray, of_keys.order))
+        for head in self.keys.heads:
+            groups = of_keys.order[head]
+            for some in self.resources.slices(len(groups), 8):
+                # A token that is both a query and a key has both kinds.
+                query_kinds = of_queries.order[head][some.slice] if self.is_square else 0
+                groups[some.slice] = KINDS * groups[some.slice] + query_kinds
 
         if self.is_square:
-            # Each token is both a query and a key, so its group has both kinds.
-            np.add(of_keys.order, of_queries.order, out=of_keys.order)
             del of_queries
             self._sort(self.keys, of_keys, (KEY_KINDS == ORDINARY) | (QUERY_KINDS == ORDINARY))
             return (of_keys,)
@@ -142,33 +192,51 @@ class Arranger:
             of_heads = kinds[:, :, some.slice]
             of_heads[...] = np.where((of_heads == SPECIAL).any(axis=(0, 1)), SPECIAL, of_heads.min(axis=(0, 1)))
 
-    def _query_kinds(self, head: Head, flags: np.ndarray) -> np.ndarray:
-        shown = self.visibility.shown_queries(head).within(Range(0, len(flags)))
-        flags = flags.astype(np.uint8)
-        kinds = kinds_of(flags, shown)
-        if self.keys_for_nan:
-            kinds[shown & ((flags & HAS_NAN_POINT) > 0)] = UNDEFINED
-        return kinds
+    def _mark_queries(self, head: Head, marks: Array) -> bool:
+        """Replace the flags of the queries of a ``head`` by their kinds. Return whether any is undefined."""
+        shown = self.visibility.shown_queries(head)
+        has_undefined = False
+        for some in self.resources.slices(len(marks), 8):
+            flags = marks[some.slice].astype(np.uint8)
+            is_shown = shown.within(some)
+            kinds = kinds_of(flags, is_shown)
+            if self.keys_for_nan:
+                is_undefined = is_shown & ((flags & HAS_NAN_POINT) > 0)
+                kinds[is_undefined] = UNDEFINED
+                has_undefined |= bool(is_undefined.any())
+            marks[some.slice] = kinds
+            self.resources.advance(0)
+        return has_undefined
 
-    def _key_kinds(self, head: Head, flags: np.ndarray, query_kinds: np.ndarray) -> np.ndarray:
-        """Return the kinds of the keys of a key ``head``. A key is hidden only if none of its query heads sees it."""
+    def _mark_keys(self, head: Head, marks: Array, with_undefined: set[Head]) -> None:
+        """Replace the flags of a key ``head`` by kinds. A key is hidden only if none of its query heads sees it."""
         entry, key_head = head
         heads_per_key_head = self.queries.points.shape[1] // self.keys.points.shape[1]
         query_heads = [(entry, key_head * heads_per_key_head + member) for member in range(heads_per_key_head)]
         distinct_heads = query_heads if self.visibility.differs_by("head") else query_heads[:1]
-        flags = flags.astype(np.uint8)
-        shown = np.zeros(len(flags), bool)
-        for query_head in distinct_heads:
-            is_visible = self.visibility.visible_keys(query_head)
-            shown |= is_visible
-            if self.visibility.bias is not None:  # a bias of +inf or NaN sets IS_SPECIAL, the lowest bit
-                flags |= is_visible & ~(self.visibility.key_bias(query_head) < np.inf)
-            if self.keys.allows_nan_values:
-                flags[spoiling_keys(self.keys, head, is_visible, self.segments, self.resources)] |= IS_SPECIAL
-        kinds = kinds_of(flags, shown)
-        if any((query_kinds[query_head] == UNDEFINED).any() for query_head in query_heads):
-            kinds[_first_true(shown, self.keys_for_nan, self.resources)] = SPECIAL
-        return kinds
+        visible = [self.visibility.visible_keys(query_head) for query_head in distinct_heads]
+        biases = [] if self.visibility.bias is None else list(map(self.visibility.key_bias, distinct_heads))
+        spoiling = np.zeros(0, np.intp)
+        if self.keys.allows_nan_values:
+            spoiling = np.hstack([spoiling_keys(self.keys, head, of, self.segments, self.resources) for of in visible])
+        lacking_keys = self.keys_for_nan if with_undefined.intersection(query_heads) else 0
+
+        for some in self.resources.slices(len(marks), 8):
+            flags = marks[some.slice].astype(np.uint8)
+            flags[spoiling[(spoiling >= some.start) & (spoiling < some.stop)] - some.start] |= IS_SPECIAL
+            is_shown = np.zeros(len(some), bool)
+            for number, of_head in enumerate(visible):
+                is_visible = of_head[some.slice]
+                is_shown |= is_visible
+                if biases:  # a bias of +inf or NaN sets IS_SPECIAL, the lowest bit
+                    flags |= is_visible & ~(biases[number][some.slice] < np.inf)
+            kinds = kinds_of(flags, is_shown)
+            if lacking_keys:
+                first_keys = np.flatnonzero(is_shown)[:lacking_keys]
+                kinds[first_keys] = SPECIAL
+                lacking_keys -= len(first_keys)
+            marks[some.slice] = kinds
+            self.resources.advance(0)
 
     def _sort(self, side: Side, arrangement: Arrangement, is_ordinary: np.ndarray) -> None:
         """Complete an ``arrangement`` whose ``order`` still holds the group of each token.
@@ -184,7 +252,8 @@ class Arranger:
                 arrangement.order[head] = arrangement.order[0, 0]
                 arrangement.group_sizes[head] = arrangement.group_sizes[0, 0]
                 continue
-            entries, parts = self._listed(side, head, arrangement.order[head], tiers)
+            sorter = self._sorter(side, head, arrangement.order[head])
+            parts = self._listed(side, head, arrangement.order[head], tiers, sorter)
             np.add.at(arrangement.group_sizes[head], (parts.slots, parts.groups), parts.stops - parts.starts)
 
             is_sorted = is_ordinary[parts.groups]
@@ -192,41 +261,54 @@ class Arranger:
                 is_sorted &= np.tile(self._own_segments.are_searched(head[0]), 2)[parts.slots]
             chosen = np.flatnonzero(is_sorted)
             borders = arrangement.slot_borders(head).tolist()
-            points = all_points(side, head, self.resources)
             for slot, of_slot in groupby(chosen.tolist(), key=parts.slots.item):
                 origin = origin_of(borders[slot])
                 ranges = [Range(parts.starts.item(part) - origin, parts.stops.item(part) - origin) for part in of_slot]
-                places = slice(origin, borders[slot + 1])
-                sort_in_space(entries[places], points, ranges, self.factors, self.resources, counts_from_lowest=False)
-            arrangement.order[head] = entries
-            del entries, points  # free them before the arrays of the next head are allocated
+                sorter.sort_in_space(Range(origin, borders[slot + 1]), ranges)
+            sorter.end()
+            del sorter  # free its arrays before those of the next head are allocated
+
+    def _sorter(self, side: Side, head: Head, order: Array) -> Sorter:
+        sides = 1 if self.is_square else 2
+        resources = self.resources.scaled(SORT_SHARE / sides / len(side.heads))
+        if not self.spills or sorts_in_memory(side, self.spare_bytes):
+            return _MemorySorter(side, head, order, self.factors, resources)
+        return FileSorter(side, head, order, self.factors, resources, self.spare_bytes, self.scratch)
 
     @property
     def _own_segments(self) -> Segments | None:
         """The segments, if queries see their own."""
         return self.segments if slot_count(self.segments) > 1 else None
 
-    def _listed(self, side: Side, head: Head, groups: np.ndarray, tiers: Tiers | None) -> tuple[np.ndarray, _Parts]:
-        """Return the tokens with these ``groups`` as int64: slot by slot, then group by group, then tier by tier."""
+    def _listed(self, side: Side, head: Head, groups: Array, tiers: Tiers | None, sorter: Sorter) -> _Parts:
+        """Let the ``sorter`` list the tokens with these ``groups``: slot by slot, then by group, then by tier."""
         tier_count = 1 if tiers is None else tiers.count
         slices = self.resources.slices(side.tokens, 8)
-        # An entry has the number of its part in its high bits, and the token in its low bits.
-        entries = allocate(side.tokens, np.int64)
-        numbers = np.zeros(0, np.int64)
+        # A key has the number of its part in its high bits, and the token in its low bits.
+        are_ascending = True
+        last_number = 0
         for some in slices:
             of_tokens = groups[some.slice].astype(np.int64)
             if self._own_segments is not None:
                 of_tokens += GROUPS * _slots(self._own_segments, side.axis, head[0], some, of_tokens)
             if tiers is not None:
                 of_tokens = of_tokens * tier_count + tiers.at(some)
-            numbers = np.union1d(numbers, of_tokens[np.flatnonzero(np.diff(of_tokens, prepend=-1))])
-            entries[some.slice] = of_tokens << TOKEN_BITS | np.arange(some.start, some.stop)
-        if len(numbers) > 1:
-            entries.sort()
-        starts = entries.searchsorted(numbers << TOKEN_BITS)
-        entries &= (1 << TOKEN_BITS) - 1
+            are_ascending = are_ascending and np.diff(of_tokens, prepend=last_number).min() >= 0
+            last_number = of_tokens[-1]
+            sorter.keys[some.slice] = of_tokens << TOKEN_BITS | np.arange(some.start, some.stop)
+            self.resources.advance(0)
+        sorter.begin(sorts_keys=not are_ascending)
+
+        found = []  # the number of each part, and its first place
+        last_number = -1
+        for some in slices:
+            of_places = sorter.keys[some.slice] >> TOKEN_BITS
+            firsts = np.flatnonzero(np.diff(of_places, prepend=last_number))
+            found.append(np.stack([of_places[firsts], firsts + some.start]))
+            last_number = of_places[-1]
+        numbers, starts = np.hstack(found)
         slots, part_groups = np.divmod(numbers // tier_count, GROUPS)
-        return entries, _Parts(slots, part_groups, starts, np.append(starts[1:], side.tokens))
+        return _Parts(slots, part_groups, starts, np.append(starts[1:], side.tokens))
 
 
 def _slots(segments: Segments, axis: str, entry: int, tokens: Range, groups: np.ndarray) -> np.ndarray:
@@ -236,15 +318,6 @@ def _slots(segments: Segments, axis: str, entry: int, tokens: Range, groups: np.
         is_special = (KEY_KINDS == SPECIAL) | (QUERY_KINDS == SPECIAL)
         slots = np.where(is_special[groups], segments.count - 1, slots)
     return slots + segments.count * (KEY_KINDS[groups] == HIDDEN)
-
-
-def _first_true(flags: np.ndarray, count: int, resources: Resources) -> np.ndarray:
-    """Return the indices of the first ``count`` true ``flags``."""
-    first = np.zeros(0, np.intp)
-    for some in resources.slices(len(flags), 8):
-        if len(first) < count:
-            first = np.append(first, np.flatnonzero(flags[some.slice]) + some.start)
-    return first[:count]
 
 
 def all_points(side: Side, head: Head, resources: Resources) -> np.ndarray:

@@ -45,16 +45,22 @@ class Steps:
 
     def __getitem__(self, places: slice, /) -> np.ndarray:
         start, stop, _ = places.indices(len(self))
-        first = self.borders.searchsorted(start, "right") - 1
-        last = max(first, self.borders.searchsorted(stop))
-        return self.values[first:last].repeat(np.diff(self.borders[first : last + 1].clip(start, stop)))
+        part = self.part(Range(start, stop))
+        return part.values.repeat(np.diff(part.borders))
+
+    def part(self, places: Range) -> Steps:
+        """Return the entries of some ``places``, which are then counted from 0."""
+        first = self.borders.searchsorted(places.start, "right") - 1
+        last = max(first, self.borders.searchsorted(places.stop))
+        borders = self.borders[first : last + 1].clip(places.start, places.stop) - places.start
+        return Steps(borders, self.values[first:last])
 
 
 @dataclass(frozen=True, eq=False)
 class FileArray:
     """An array in C order at ``offset`` in a ``file``, with the few operations of NumPy that the first pass needs.
 
-    Integers select a view. A slice after them is read or written. If it ``is_transposed``, it has two axes, and is
+    Integers select a view. A last slice after them is read or written. If it ``is_transposed``, it has two axes, and is
     sliced and taken along the second. For ``take``, each thread has a cache of up to ``cache_bytes``.
     """
 
@@ -95,12 +101,13 @@ class FileArray:
 
     def _select(self, index: Any) -> tuple[FileArray, slice | None]:
         view = self
+        places = None
         for entry in index if isinstance(index, tuple) else (index,):
             if isinstance(entry, slice):
-                return view, entry
-            if entry is not ...:
+                places = entry
+            elif entry is not ...:
                 view = replace(view, offset=view.offset + int(entry) * view.row_bytes, shape=view.shape[1:])
-        return view, None
+        return view, places
 
     def read_into(self, rows: np.ndarray, start: int) -> None:
         """Fill the contiguous ``rows`` with those from ``start`` on."""
@@ -180,7 +187,7 @@ class Store:
         """Return an array of this ``shape``; see ``FileArray``. Raises StorageError if the disk has no room."""
         size_bytes = math.prod(shape) * np.dtype(dtype).itemsize
         if self._cache_bytes is None or size_bytes <= self._cache_bytes:
-            return allocate(shape, dtype) if size_bytes > PIECE_BYTES else np.zeros(shape, dtype)
+            return allocate(shape, dtype) if size_bytes >= PIECE_BYTES else np.zeros(shape, dtype)
         offset = self._end
         self._end += size_bytes
         self._file.resize(self._end)

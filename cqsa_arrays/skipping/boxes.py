@@ -10,15 +10,16 @@ sum is left to vector code, so that every machine rounds alike.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
-from ..system.maps import allocate
+from .arrays import Array, Store
 from .clouds import ORDINARY, SPECIAL, Cloud, classes_at
 from .reading import Resources
 
@@ -46,15 +47,15 @@ class Level(NamedTuple):
     segments lie from ``first_segment`` to ``last_segment``.
     """
 
-    boxes: np.ndarray
-    special: np.ndarray
-    counts: np.ndarray
-    lightest: np.ndarray | None = None
-    heaviest: np.ndarray | None = None
-    narrowest: np.ndarray | None = None
-    widest: np.ndarray | None = None
-    first_segment: np.ndarray | None = None
-    last_segment: np.ndarray | None = None
+    boxes: Array
+    special: Array
+    counts: Array
+    lightest: Array | None = None
+    heaviest: Array | None = None
+    narrowest: Array | None = None
+    widest: Array | None = None
+    first_segment: Array | None = None
+    last_segment: Array | None = None
 
     def lie_within(self, nodes: np.ndarray, segments: np.ndarray) -> np.ndarray:
         """Return whether all ordinary keys of the ``nodes`` belong to their entries of ``segments``."""
@@ -91,11 +92,17 @@ class Tree:
 
     Node i of level n holds ``cell << n`` keys, from ``i * (cell << n)`` on. A level with an odd number of nodes is
     padded with an empty one. ``segments`` has the segment of each key, if queries do not see those of their own.
+    The levels lie in the ``store``, by default in memory.
     """
 
     def __init__(
-        self, keys: Cloud, cell: int, factors: np.ndarray, resources: Resources, segments: np.ndarray | None = None
-    ) -> None:
+        self, keys: Cloud, cell: int, factors: np.ndarray, resources: Resources, segments: np.ndarray | None = None,
+        store: Store | None = None,
+    ) -> None:  # fmt: skip
+        self._store = store or Store()
+        self._resources = resources
+        self._planes_lock = threading.Lock()
+        self._known_planes: list[tuple[Array, Array]] = []
         self.tokens = keys.tokens
         self.cell = cell
         self._dim = len(factors)
@@ -126,6 +133,7 @@ class Tree:
                 own = segments[tokens.slice]
                 leaves.first_segment[nodes] = np.minimum.reduceat(np.where(is_ordinary, own, NO_SEGMENT), starts)
                 leaves.last_segment[nodes] = np.maximum.reduceat(np.where(is_ordinary, own, -NO_SEGMENT), starts)
+            resources.advance(0)
 
         # Slices begin at multiples of ``cell``, so no two threads share a leaf.
         resources.map(fill_leaves, resources.slices(self.tokens, factors.nbytes, cell))
@@ -144,57 +152,76 @@ class Tree:
         return tokens // cell * leaf_bytes
 
     def _empty_level(self, nodes: int) -> Level:
+        """Return a level with an empty last node, which may be padding. Callers fill all others."""
         nodes += nodes % 2
         dtype = self._factors.dtype
-        boxes = allocate((2 * self._dim, nodes), dtype)
-        boxes[:, -1] = np.inf  # the padding node; callers fill all others
-        level = Level(boxes, np.zeros(nodes, bool), np.zeros(nodes, np.int32))
+
+        def array(dtype: Any, empty: float) -> Array:
+            entries = self._store.array((nodes,), dtype)
+            entries[nodes - 1 :] = np.full(1, empty, dtype)
+            return entries
+
+        boxes = self._store.array((2 * self._dim, nodes), dtype, is_transposed=True)
+        boxes[:, nodes - 1 :] = np.full((2 * self._dim, 1), np.inf, dtype)
+        level = Level(boxes, self._store.array((nodes,), bool), self._store.array((nodes,), np.int32))
         if self._has_weights:
-            level = level._replace(lightest=np.full(nodes, np.inf, dtype), heaviest=np.full(nodes, -np.inf, dtype))
+            level = level._replace(lightest=array(dtype, np.inf), heaviest=array(dtype, -np.inf))
         if self._has_classes:
-            level = level._replace(narrowest=np.full(nodes, NO_CLASS, np.uint8), widest=np.zeros(nodes, np.uint8))
+            level = level._replace(narrowest=array(np.uint8, NO_CLASS), widest=array(np.uint8, 0))
         if self._has_segments:
-            none = np.full(nodes, NO_SEGMENT, np.int32)
-            level = level._replace(first_segment=none, last_segment=-none)
+            level = level._replace(first_segment=array(np.int32, NO_SEGMENT), last_segment=array(np.int32, -NO_SEGMENT))
         return level
 
+    def _pairs_of(self, level: Level) -> list[Range]:
+        """Return the slices in which to go through the pairs of siblings of a ``level``."""
+        return self._resources.slices(len(level.special) // 2, 2 * self._factors.nbytes)
+
     def _parents(self, below: Level) -> Level:
-        nodes = len(below.special) // 2
-        level = self._empty_level(nodes)
-        joins = np.minimum, np.logical_or, np.add, *3 * (np.minimum, np.maximum)  # for each field
-        for join, children, parents in zip(joins, below, level, strict=True):
-            if children is not None and parents is not None:
-                join(children[..., ::2], children[..., 1::2], out=parents[..., :nodes])
-        np.minimum(level.counts, MAX_COUNT, out=level.counts)
+        level = self._empty_level(len(below.special) // 2)
+        joins = np.minimum, np.logical_or, _capped_sum, *3 * (np.minimum, np.maximum)  # for each field
+        for some in self._pairs_of(below):
+            for join, children, parents in zip(joins, below, level, strict=True):
+                if children is not None and parents is not None:
+                    siblings = children[..., some.scaled(2).slice]
+                    parents[..., some.slice] = join(siblings[..., ::2], siblings[..., 1::2])
         return level
 
     @property
     def box(self) -> np.ndarray:
         """The box (2 D, 1) of all ordinary keys."""
-        return self.levels[-1].boxes.min(axis=1, keepdims=True)
+        return self.levels[-1].boxes[:, :].min(axis=1, keepdims=True)
 
     @lazy_attribute
     def heaviest(self) -> float:
         """The largest weight of an ordinary key."""
         weights = self.levels[-1].heaviest
-        return 0.0 if weights is None else float(weights.max())
+        return 0.0 if weights is None else float(weights[:].max())
 
     def level_of(self, keys: int) -> int:
         """Return the lowest level whose nodes hold at least this many ``keys``, or else the highest level."""
         return min(((keys - 1) // self.cell).bit_length(), len(self.levels) - 1)
 
-    @lazy_attribute
-    def _planes(self) -> list[tuple[np.ndarray, np.ndarray]]:
+    @property
+    def _planes(self) -> list[tuple[Array, Array]]:
         """For each level, the axis and the coordinate that best separate each pair of siblings."""
-        planes = []
-        for level in self.levels:
-            right_low = level.boxes[: self._dim, 1::2]
-            minus_left_high = level.boxes[self._dim :, ::2]
-            axes = ((right_low + minus_left_high) * self._factors[: self._dim]).argmax(axis=0)  # the widest gap
-            pairs = np.arange(len(axes))
-            middles = (right_low[axes, pairs] - minus_left_high[axes, pairs]) / 2
-            planes.append((axes, middles))
-        return planes
+        with self._planes_lock:  # the threads of a search need them at the same time
+            if not self._known_planes:
+                self._known_planes = list(map(self._planes_of, self.levels))
+            return self._known_planes
+
+    def _planes_of(self, level: Level) -> tuple[Array, Array]:
+        shape = (len(level.special) // 2,)
+        axes = self._store.array(shape, np.int32)
+        middles = self._store.array(shape, self._factors.dtype)
+        for some in self._pairs_of(level):
+            boxes = level.boxes[:, some.scaled(2).slice]
+            right_low = boxes[: self._dim, 1::2]
+            minus_left_high = boxes[self._dim :, ::2]
+            widest = ((right_low + minus_left_high) * self._factors[: self._dim]).argmax(axis=0)  # the widest gap
+            pairs = np.arange(len(some))
+            axes[some.slice] = widest
+            middles[some.slice] = (right_low[widest, pairs] - minus_left_high[widest, pairs]) / 2
+        return axes, middles
 
     def descend(self, points: np.ndarray, level: int) -> np.ndarray:
         """Return for each of the ``points`` (n, D) a node of ``level`` that is probably near it."""
@@ -290,6 +317,10 @@ class Tree:
         runs = np.concatenate([np.zeros((3, 0), np.intp), *finished_runs], axis=1)
         runs[2] = np.minimum(runs[2], self.tokens)  # the last node may be incomplete
         return runs
+
+
+def _capped_sum(counts: np.ndarray, other_counts: np.ndarray) -> np.ndarray:
+    return np.minimum(counts + other_counts, MAX_COUNT)  # type: ignore[no-any-return]
 
 
 def _squares(differences: np.ndarray, factors: np.ndarray) -> np.ndarray:

@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from ..scoring.ranges import Range
+from .arrays import Array, Vector
 from .errors import NoSkipping
 from .reading import HAS_INFINITE_VALUE, IS_SPECIAL, Head, Resources, Side
 from .visibility import Shown
@@ -38,7 +39,7 @@ class Cloud(Protocol):
     def tokens(self) -> int: ...
 
     @property
-    def weights(self) -> np.ndarray | None: ...
+    def weights(self) -> Array | None: ...
 
     @property
     def classes(self) -> np.ndarray | None: ...
@@ -73,12 +74,12 @@ class StoredCloud:
 
 @dataclass(frozen=True)
 class SortedCloud:
-    """Points in memory, which are read as ``dtype``."""
+    """Sorted points, which are read as ``dtype``."""
 
-    points: np.ndarray
+    points: Array
     dtype: str
-    kinds: np.ndarray
-    weights: np.ndarray | None = None
+    kinds: Vector
+    weights: Array | None = None
     classes: np.ndarray | None = None
 
     @property
@@ -89,7 +90,7 @@ class SortedCloud:
         return Tokens(self.points[tokens.slice].astype(self.dtype, copy=False), self.kinds[tokens.slice])
 
 
-def classes_at(classes: np.ndarray | None, places: np.ndarray) -> np.ndarray | None:
+def classes_at(classes: Array | None, places: np.ndarray) -> np.ndarray | None:
     """Return the ``classes`` of some tokens or nodes, if they have any. Places beyond the end get the last."""
     return None if classes is None else classes.take(places, mode="clip")
 

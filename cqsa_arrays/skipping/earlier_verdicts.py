@@ -29,7 +29,6 @@ from ..system.maps import allocate
 from .boxes import Level, Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .first_pass import FirstPass
-from .heads import array_of
 from .near_keys import Settings, was_sorted_by_segments
 from .near_masks import near_mask
 from .points import PointPass
@@ -150,7 +149,7 @@ class _FirstPoints(PointPass):
         settings = Settings.from_record(stored)
         if settings is None:
             return None
-        return self._with_shared_points._search_again(settings)
+        return replace(self, may_spill=False)._with_shared_points._search_again(settings)
 
     @property
     def _held_room_bytes(self) -> int:
@@ -169,8 +168,8 @@ class _FirstPoints(PointPass):
             queries: Cloud = _StoredCloud(self.queries, head, self.resources)
             keys: Cloud = _StoredCloud(self.keys, key_head, self.resources)
             if order is not None:
-                queries = self._sorted_cloud(queries, array_of(order.inputs.q)[head], order.queries[head])
-                keys = self._sorted_cloud(keys, array_of(order.inputs.k)[key_head], order.keys[key_head])
+                queries = self._sorted_cloud(queries, order.arrays["q"][head], order.queries[head])
+                keys = self._sorted_cloud(keys, order.arrays["k"][key_head], order.keys[key_head])
             runs.append(self._runs_again(settings, head, queries, keys))
             checksum = zlib.crc32(runs[-1].data, checksum)
 

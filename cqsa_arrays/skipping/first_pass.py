@@ -120,11 +120,14 @@ class FirstPass(ABC):
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
+        self.require_room()
+        if not self._saves(0):
+            raise NoSkipping(TOO_SMALL)
+
+    def require_room(self) -> None:
         if not self.fits:
             reason = f"a first pass needs {format_bytes(int(self._needed_bytes - self.room_bytes))} more of the budget"
             raise NoRoomToSkip(reason) if self._saves(0) else NoSkipping(reason)
-        if not self._saves(0):
-            raise NoSkipping(TOO_SMALL)
 
     @property
     def _needed_bytes(self) -> float:

@@ -12,6 +12,7 @@ from ..scoring.expressions.enclosure import ROUNDINGS
 from ..scoring.masking.base import IntervalMask
 from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div
+from .arrays import Array, FileArray
 from .boxes import Tree
 from .clouds import classes_at
 from .decay import Decay
@@ -49,8 +50,8 @@ class Floors:
     decay: Decay
     rank: int
     layers: Sequence[IntervalMask] | None
-    keys: np.ndarray | None
-    weights: np.ndarray | None
+    keys: Array | None
+    weights: Array | None
     resources: Resources
     hidden: HiddenKeys | HiddenSegments | None = None
     query_classes: np.ndarray | None = None
@@ -185,8 +186,13 @@ def _places(nodes: np.ndarray, size: int) -> np.ndarray:
     return (nodes[:, :, None] * size + np.arange(size)).reshape(len(nodes), -1)
 
 
-def _of_nodes(array: np.ndarray, nodes: np.ndarray, size: int, beyond: float = np.nan) -> np.ndarray:
+def _of_nodes(array: Array, nodes: np.ndarray, size: int, beyond: float = np.nan) -> np.ndarray:
     """Return the entries (n, m * size, ...) of ``nodes`` (n, m) of ``size`` keys each; ``beyond`` after the last."""
+    if isinstance(array, FileArray):
+        places = _places(nodes, size)
+        entries = array.take(places, mode="clip")
+        entries[places >= len(array)] = beyond
+        return entries
     full_nodes, rest = divmod(len(array), size)
     entries = array[: full_nodes * size].reshape(full_nodes, size, *array.shape[1:]).take(nodes, axis=0, mode="clip")
     is_beyond = nodes >= full_nodes

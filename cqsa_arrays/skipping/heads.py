@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import numpy as np
 
 from ..scoring.masking.base import IntervalMask
 from ..scoring.masking.intervals import Window
 from ..scoring.ranges import Range
-from ..storage import HostSource, TokenSource
-from ..storage.sources.inputs import Inputs
+from ..storage.sources.inputs import MASKS
 from .arrangement import KEY_KINDS, QUERY_KINDS, Arrangement
+from .arrays import Array, Store, each_piece, flat, part_of
 from .boxes import Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, StoredCloud
 from .hidden_windows import HiddenKeys, HiddenWindow
+from .order import Order
 from .reading import Head, Resources, Side, key_head_of
 from .segments import HiddenSegments, Segments
 from .visibility import Visibility
@@ -35,7 +36,7 @@ class HeadClouds(NamedTuple):
     layers: Sequence[IntervalMask] | None
     sees_own: bool
     hidden: HiddenKeys | HiddenSegments | None = None
-    key_order: np.ndarray | None = None  # the caller's index of each key, if they are sorted
+    key_order: Array | None = None  # the caller's index of each key, if they are sorted
     first_key: int = 0  # the keys before it belong to other segments
 
 
@@ -54,33 +55,30 @@ def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, r
 
 
 def sorted_head(
-    inputs: Inputs, queries: Side, keys: Side, arrangements: Sequence[Arrangement], head: Head, *, sees_own: bool,
-    window: HiddenWindow, segments: Segments | None,
+    order: Order, queries: Side, keys: Side, arrangements: Sequence[Arrangement], head: Head, store: Store, *,
+    sees_own: bool, window: HiddenWindow, segments: Segments | None,
 ) -> HeadClouds:  # fmt: skip
-    """Return a query ``head`` of the sorted ``inputs``, without the hidden keys at their end."""
+    """Return a query ``head`` of the sorted inputs, without the hidden keys at their end."""
     of_queries = arrangements[0]
     of_keys = arrangements[-1]  # the same, if q is k
     dtype = keys.dtype
-    key_head = key_head_of(head, inputs.q, inputs.k)
-    key_count = of_keys.visible_keys(key_head)
-    weights = None if inputs.bias is None else array_of(inputs.bias)[head][0, :key_count]
-    if inputs.masks:
-        is_visible = array_of(inputs.masks[0])[head][0, :key_count]
-        weights = np.where(is_visible, np.zeros(key_count, dtype) if weights is None else weights, -np.inf)
-    key_kinds = of_keys.kinds(key_head, KEY_KINDS)[:key_count]
-    key_order = of_keys.order[key_head][:key_count]
+    key_head = key_head_of(head, queries.points, keys.points)
+    visible = Range(0, of_keys.visible_keys(key_head))
+    query_order = of_queries.order[head]
+    key_order = part_of(of_keys.order[key_head], visible)
     hidden: HiddenKeys | HiddenSegments | None = None
     if window.width:
-        hidden = HiddenKeys(window, of_queries.order[head], key_order)
+        hidden = HiddenKeys(window, query_order[:], key_order[:])
     elif segments is not None and segments.are_inverse:
-        query_segments = segments.of_tokens("query", head[0])[of_queries.order[head]]
-        hidden = HiddenSegments(query_segments, segments.of_tokens("key", head[0])[key_order])
+        query_segments = segments.of_tokens("query", head[0])[:][query_order[:]]
+        hidden = HiddenSegments(query_segments, segments.of_tokens("key", head[0])[:][key_order[:]])
+    key_points = part_of(order.arrays["k"][key_head], visible)
+    key_kinds = of_keys.kinds(key_head, KEY_KINDS).part(visible)
+    weights = _sorted_weights(order, head, visible, dtype, store)
     query_kinds = of_queries.kinds(head, QUERY_KINDS)
-    query_classes = queries.classes_at(of_queries.order[head])
-    key_classes = keys.classes_at(key_order)
     return HeadClouds(
-        queries=SortedCloud(array_of(inputs.q)[head], dtype, query_kinds, classes=query_classes),
-        keys=SortedCloud(array_of(inputs.k)[key_head][:key_count], dtype, key_kinds, weights, key_classes),
+        queries=SortedCloud(order.arrays["q"][head], dtype, query_kinds, classes=queries.classes_at(query_order)),
+        keys=SortedCloud(key_points, dtype, key_kinds, weights, keys.classes_at(key_order)),
         borders=of_queries.group_ends(head),
         layers=None,
         sees_own=sees_own and hidden is None,
@@ -89,9 +87,16 @@ def sorted_head(
     )
 
 
-def array_of(source: TokenSource) -> np.ndarray:
-    """Return the elements of a sorted input that is in memory."""
-    return cast(HostSource, source).array
+def _sorted_weights(order: Order, head: Head, keys: Range, dtype: str, store: Store) -> Array | None:
+    """Return the bias of some sorted ``keys``, and -inf where booleans hide one. None stands for zeros."""
+    bias = part_of(flat(order.arrays["bias"][head]), keys) if "bias" in order.arrays else None
+    if MASKS[0] not in order.arrays:
+        return bias
+    is_visible = flat(order.arrays[MASKS[0]][head])
+    weights = store.array((len(keys),), dtype)
+    for piece in each_piece(weights):
+        weights[piece] = np.where(is_visible[piece], 0 if bias is None else bias[piece], -np.inf)
+    return weights
 
 
 @np.errstate(all="ignore")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -11,13 +11,15 @@ import numpy as np
 
 from ..scoring.scores.score import Distance
 from .arrangement import Arrangement
+from .arrays import Store
 from .boxes import Tree
 from .clouds import SortedCloud
 from .decay import DistanceRounding, decay_of
 from .floors import Floors
 from .heads import HeadClouds, largest_square, sorted_head, stored_head
 from .order import Order
-from .reading import Head, Resources, Side, key_head_of
+from .reading import SEARCH_SHARE, Head, Resources, Side, key_head_of
+from .runs import RunCollector, Runs
 from .search import PROBES, HeadSearch
 from .segment_search import runs_by_segment
 from .segments import HiddenSegments
@@ -29,7 +31,7 @@ from .verdict import SORTED, STORED
 # The queries in a leaf, which share one search: a panel of the CPU kernel, or a part of a GPU's launch.
 CPU_LEAF = 48
 GPU_LEAF = 384
-# Leaves grow if a head would have more of them than this.
+# No mask is made of a head with more leaves than this. They grow, unless their runs may spill.
 MAX_LEAVES = 1 << 19
 # These set how many keys make a leaf worth a second search; see ``NearKeySearch._costly_keys``.
 COSTLY_KEYS = 512
@@ -38,11 +40,13 @@ COSTLY_KEYS_PER_RANK = 16
 BY_SEGMENTS = -1
 
 
-def first_leaf(query_tokens: int, *, on_gpu: bool, is_halved: bool) -> int:
+def first_leaf(query_tokens: int, *, on_gpu: bool, is_halved: bool, may_spill: bool) -> int:
     """Return the number of queries in a leaf with which a search begins."""
     leaf = GPU_LEAF if on_gpu else CPU_LEAF
     if is_halved:
         leaf //= 2
+    if may_spill:
+        return leaf
     return leaf << (query_tokens // (leaf * MAX_LEAVES)).bit_length()
 
 
@@ -121,18 +125,19 @@ class NearKeySearch:
     arranged: Arranged
     settings: Settings
     resources: Resources
+    new_store: Callable[[], Store]  # for the tree and the weights of a head
 
-    def runs(self, max_runs: int) -> tuple[np.ndarray, ...] | None:
-        """Return the runs of each query head; None if they are more than ``max_runs``."""
+    def runs(self, collector: RunCollector) -> tuple[Runs, ...] | None:
+        """Return the runs of each query head; None if the ``collector`` has no room for them."""
         of_heads = []
         for head in self.queries.heads:
-            if max_runs < self.queries.tokens // self.settings.leaf:  # each leaf has at least one run
+            least_runs = self.queries.tokens // self.settings.leaf  # each leaf has at least one
+            if least_runs > collector.max_runs and not collector.may_spill:
                 return None
-            runs = self._runs_of_head(head, max_runs)
+            runs = collector.collect(self._runs_of_head(head, collector.max_runs))
             if runs is None:
                 return None
-            of_heads.append(runs.astype(np.int64, copy=False))
-            max_runs -= runs.shape[1]
+            of_heads.append(runs)
         return tuple(of_heads)
 
     def _clouds(self, head: Head) -> HeadClouds:
@@ -140,37 +145,35 @@ class NearKeySearch:
         if arranged.order is None:
             return stored_head(self.queries, self.keys, self.mask.visibility, head, self.resources)
         return sorted_head(
-            arranged.order.inputs, self.queries, self.keys, arranged.arrangements, head,
+            arranged.order, self.queries, self.keys, arranged.arrangements, head, self.new_store(),
             sees_own=not self.mask.leaves_one_out(head), window=self.mask.window(head), segments=self.mask.segments,
         )  # fmt: skip
 
-    def _runs_of_head(self, head: Head, max_runs: int) -> np.ndarray | None:
+    def _runs_of_head(self, head: Head, max_runs: int) -> Iterator[np.ndarray]:
         clouds = self._clouds(head)
         segments = self.mask.segments
         arrangements = self.arranged.arrangements
+        search = partial(self._search, head, max_runs)
         if not arrangements:
-            return self._search(head, clouds, max_runs, is_square=self.mask.is_square)
+            return search(clouds, is_square=self.mask.is_square)
         is_square = len(arrangements) == 1
         if segments is None or segments.are_inverse:
-            return self._search(head, clouds, max_runs, is_square=is_square)
+            return search(clouds, is_square=is_square)
         row_borders = arrangements[0].slot_borders(head)
         key_borders = arrangements[-1].slot_borders(key_head_of(head, self.queries.points, self.keys.points))
-        search = partial(self._search, head)
-        return runs_by_segment(
-            clouds, segments, head[0], row_borders, key_borders, search, max_runs, is_square=is_square
-        )
+        return runs_by_segment(clouds, segments, head[0], row_borders, key_borders, search, is_square=is_square)
 
-    def _search(self, head: Head, clouds: HeadClouds, max_runs: int, *, is_square: bool) -> np.ndarray | None:
-        """Build a tree of the keys and search it. Return the runs (3, n); None if they exceed ``max_runs``.
+    def _search(self, head: Head, max_runs: int, clouds: HeadClouds, *, is_square: bool) -> Iterator[np.ndarray]:
+        """Build a tree of the keys and search it. Return the batches of its runs; see ``HeadSearch.runs``.
 
         A run is the first row of a leaf, the first key, and the key after the last. ``Floors`` bounds the ``rank``-th
         best score of each query from below. The search drops the keys whose scores are a ``gap`` below that floor.
         """
         _, head_number = head
         if not clouds.keys.tokens:
-            return np.zeros((3, 1), np.int64)  # one empty run for all rows
+            return iter([np.zeros((3, 1), np.int64)])  # one empty run for all rows
         key_segments = clouds.hidden.keys if isinstance(clouds.hidden, HiddenSegments) else None
-        tree = Tree(clouds.keys, self.settings.cell, self.factors, self.resources, key_segments)
+        tree = Tree(clouds.keys, self.settings.cell, self.factors, self.resources, key_segments, self.new_store())
         rounding = DistanceRounding.of(len(self.factors), self.keys.dtype)
         limit = np.inf
         if self.score.formula is not None:  # a formula is bounded only up to the largest distance that occurs
@@ -196,7 +199,7 @@ class NearKeySearch:
 
         def own_floors(places: np.ndarray) -> np.ndarray:
             assert tables is not None
-            return tables.own_floors(places if clouds.key_order is None else clouds.key_order[places])
+            return tables.own_floors(places if clouds.key_order is None else clouds.key_order.take(places))
 
         return HeadSearch(
             queries=clouds.queries,
@@ -209,7 +212,7 @@ class NearKeySearch:
             is_square=is_square,
             sees_own=clouds.sees_own,
             factors=self.factors,
-            resources=self.resources,
+            resources=self.resources.scaled(SEARCH_SHARE / len(self.queries.heads) / self.queries.tokens),
             own_floors=None if tables is None else own_floors,
         ).runs(max_runs)
 

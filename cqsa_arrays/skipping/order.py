@@ -15,6 +15,7 @@ from ..storage.base import rows as stored
 from ..storage.sources.inputs import Inputs
 from ..system.gpu_scope import is_cupy, scope_of, to_host
 from ..system.lazy_loading import LazyModule
+from .arrays import Array
 from .permutation import PlacedRows, permuted
 from .reading import Resources, each_block
 from .scratch import ScratchFile
@@ -36,6 +37,7 @@ class Scores(NamedTuple):
 class Order:
     """The sorted ``inputs`` of a call, and the order in which they are sorted.
 
+    ``arrays`` has the elements of each input as (batch, heads, tokens, dim), also those of a mask or bias of the keys.
     ``queries`` and ``keys`` (batch, heads, tokens) hold the caller's index of the token at each place. ``outputs`` says
     of each output whether it lies along the keys. Restoring an output uses ``spare_bytes`` of memory, and a file in
     ``scratch`` if it does not fit. ``reads`` lists the bytes that restoring has read.
@@ -45,22 +47,23 @@ class Order:
     """
 
     inputs: Inputs
-    queries: np.ndarray
-    keys: np.ndarray
+    arrays: Mapping[str, Array]
+    queries: Array
+    keys: Array
     outputs: Mapping[str, bool]
     resources: Resources
     scratch: str | None
+    scores: Scores | None = None
     spare_bytes: int = 0
     reads: list[int] = field(default_factory=list)
     hidden_windows: np.ndarray | None = None
-    scores: Scores | None = None
 
     @property
     def bytes_read(self) -> int:
         """The bytes read so far besides the caller's inputs: for sorting, from sorted copies, and for restoring."""
         return sum(self.reads) + self.inputs.bytes_read
 
-    def of_output(self, name: str) -> np.ndarray:
+    def of_output(self, name: str) -> Array:
         """Return the order in which an output is computed."""
         return self.keys if self.outputs[name] else self.queries
 
@@ -82,9 +85,10 @@ class Order:
         for order, data_set in zip(map(self.of_output, self.outputs), output.data_sets, strict=True):
             for batch, heads, tokens in data_set.blocks(order.shape[2]):
                 [run] = data_set.runs(batch, heads, tokens)
-                self._restore_run(order[batch.start, heads.slice], data_set, run.position, file)
+                orders = [order[batch.start, head] for head in range(heads.start, heads.stop)]
+                self._restore_run(orders, data_set, run.position, file)
 
-    def _restore_array(self, order: np.ndarray, array: Any) -> None:
+    def _restore_array(self, order: Array, array: Any) -> None:
         xp = cupy if is_cupy(array) else np
 
         def read(tokens: Range) -> PlacedRows:
@@ -95,25 +99,27 @@ class Order:
 
         self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write)
 
-    def _restore_run(self, order: np.ndarray, data_set: stored.Rows, position: int, file: RawFile) -> None:
+    def _restore_run(self, orders: list[Array], data_set: stored.Rows, position: int, file: RawFile) -> None:
         """Restore the heads that are stored together at ``position``; in most files, that is one head.
 
         Interleaved heads are restored together, so that each byte is read once.
         """
-        heads, tokens = order.shape
+        heads = len(orders)
         vector_bytes = data_set.row_bytes // heads
 
         def read(tokens: Range) -> PlacedRows:
             vectors = np.empty((len(tokens), heads, vector_bytes), np.uint8)
             file.read_into(vectors, position + tokens.start * data_set.row_bytes)
             self.reads.append(vectors.nbytes)
-            places = order[:, tokens.slice].T.astype(np.int64) * heads + np.arange(heads)
+            places = np.stack([order[tokens.slice] for order in orders], axis=1, dtype=np.int64)
+            places *= heads
+            places += np.arange(heads)
             return PlacedRows(places, vectors)
 
         def write(places: Range, vectors: np.ndarray) -> None:
             file.write_from(vectors, position + places.start * vector_bytes)
 
-        self._restore(tokens, heads, vector_bytes, read, write)
+        self._restore(len(orders[0]), heads, vector_bytes, read, write)
 
     def _restore(
         self,
@@ -131,4 +137,5 @@ class Order:
         for places, vectors in permuted(blocks, tokens * heads, vector_bytes, room_bytes, file):
             for some in self.resources.slices(len(places), vector_bytes):
                 write(Range(places.start + some.start, places.start + some.stop), vectors[some.slice])
+            self.resources.advance(0)
         self.reads.append(file.bytes_read)

@@ -41,6 +41,7 @@ class Ordering:
     resources: Resources
     scratch: str | None
     by_segments: bool | None
+    may_spill: bool
 
     @property
     def q_is_k(self) -> bool:
@@ -48,9 +49,10 @@ class Ordering:
 
     @lazy_attribute
     def sorting(self) -> Sorting:
+        compares_ids = self.segments is not None and self.segments.are_inverse  # kernels need them in memory
         return Sorting(
             self.queries, self.keys, self.visibility, self.room_bytes, self.peak_room_bytes, self.resources,
-            self.scratch, self.segments,
+            self.scratch, self.segments, self.may_spill and not compares_ids,
         )  # fmt: skip
 
     @lazy_attribute

@@ -8,7 +8,6 @@ single keys, which is tighter and slower than using their boxes.
 from __future__ import annotations
 
 import math
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,38 +15,32 @@ from typing import Any, Self, cast
 
 import numpy as np
 
-from ..scoring.expressions.tree import Node, variables_of
-from ..scoring.masking.condition import FIRST_ARRAY, Condition, joined_by
+from ..scoring.expressions.tree import variables_of
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
 from ..system.caches import lazy_attribute
 from .arrangement import Arrangement, Arranger, slot_count
-from .boxes import MAX_NODES, Tree
+from .boxes import MAX_NODES
 from .decay import nan_has_no_weight
 from .errors import NoRoomToSkip, NoSkipping
 from .findings import Findings
 from .first_pass import MAX_LAYERS, RESERVED_SHARE, TOO_SMALL, FirstPass, pair_flops
-from .heads import array_of
+from .found import Found
 from .near_keys import Arranged, NearKeySearch, Settings, first_leaf, max_leaf
-from .near_masks import near_mask, other_segments, sorted_intervals
-from .order import Order
 from .ordering import HELD_SHARE, ONE_CALL_FOR_EACH, Ordering
 from .permutation import PLACE_BYTES
 from .reading import MIN_SLICE_BYTES, Head, Side, identity
+from .runs import RunCollector, Runs, run_count
 from .same_points import have_same_points
 from .sample import Sample
 from .search import PROBES
+from .search_room import RUN_BYTES, TRANSPOSED_RUN_BYTES, SearchRoom
 from .segments import ID_BYTES, Segments
 from .sorting import COMPARED_ID_BYTES, Sorting
 from .stored_order import is_in_spatial_order
+from .strips import is_strip_size
 from .verdict import FIRST_VERSION_WITH_VALUES, VERSION, Verdict
 
-# Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
-RUN_BYTES = 224
-# While the tree exists, a run is only three numbers, which are copied once.
-FOUND_RUN_BYTES = 48
-# A plan that transposes the mask also holds the transposed table, and the arrays from which that is made.
-TRANSPOSED_RUN_BYTES = 3 * RUN_BYTES
 # A job stores about this many bytes of runs for each query.
 STORED_RUN_BYTES = 4
 # The pass is made if a sample finds MIN_FAR_SHARE of the pairs negligible, in at least MIN_HEAD_SHARE of the heads.
@@ -67,9 +60,6 @@ CAUTIOUS_PASSES = 2
 RUN_FLOPS = 7000
 # At least this much of the budget, 3.5 MiB, is left to the plan, so that it has room for its smallest blocks.
 MIN_PLAN_BYTES = 7 << 19
-# If sorted inputs are on disk, the mask gets only one of this many parts of its room. The rest goes to the plan: the
-# smaller its blocks, the more often it reads the file.
-ROOM_PARTS_WITH_DISK = 3
 # A repeated search must find the runs of its job, however many they are.
 UNLIMITED_RUNS = 2**62
 # A budget is ample if it holds this many runs for each leaf.
@@ -246,10 +236,19 @@ class PointPass(FirstPass):
         run_bytes = STORED_RUN_BYTES * len(self.queries.heads) * self.queries.tokens
         if not self._ordering.sorts:
             return run_bytes if durable else 0
-        total_bytes = self._sorting.disk_bytes + self._restoring_bytes(output_bytes)
+        total_bytes = self._scratch_bytes(output_bytes)
+        if self._sorting.spills_points:  # so do the runs, in half the size that a job stores
+            total_bytes += run_bytes // 2
         if durable:  # a job stores its findings, and restores the order in a copy of the outputs
             total_bytes += run_bytes + self._sorting.order_bytes + sum(output_bytes.values())
         return total_bytes
+
+    def scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
+        shared = self._with_shared_points
+        return shared._scratch_bytes(output_bytes) if shared._ordering.sorts else 0
+
+    def _scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
+        return max(self._sorting.peak_disk_bytes, self._sorting.disk_bytes + self._restoring_bytes(output_bytes))
 
     def _restoring_bytes(self, output_bytes: Mapping[str, int]) -> int:
         """Return the scratch file through which outputs return to the caller's order, if they do not fit in memory."""
@@ -271,7 +270,9 @@ class PointPass(FirstPass):
         sorts = why_unsorted is None and not shared._gains_nothing_by_sorting
         probes = sorts and self._can_afford_probes
         by_segments = sorts and shared._ordering.segments is not None
-        return shared._search(Settings(sorts, self._first_leaf, probes, by_segments))
+        if not sorts:
+            replace(self, may_spill=False).require_room()  # the weights of the keys are then held in memory
+        return shared._search(Settings(sorts, shared._first_leaf(sorts=sorts), probes, by_segments))
 
     @property
     def _gains_nothing_by_sorting(self) -> bool:
@@ -287,15 +288,16 @@ class PointPass(FirstPass):
             for head in side.heads
         )
 
-    @property
-    def _first_leaf(self) -> int:
-        """The number of queries in a leaf with which the search begins."""
+    def _first_leaf(self, *, sorts: bool) -> int:
+        """Return the number of queries in a leaf with which the search begins."""
         # Smaller leaves leave fewer pairs, but take longer to search. That pays for a plan that runs many times, and
         # for a formula with tables, whose pairs are costly.
         gains_by_halving = self.expected_runs > 1 or self.keys.tables is not None
         # A leaf must fill a panel of the kernel. Those of the CPU have half the rows in float64.
         has_half_panels = not self.on_gpu and self.keys.dtype == "float64"
-        return first_leaf(self.queries.tokens, on_gpu=self.on_gpu, is_halved=gains_by_halving and has_half_panels)
+        is_halved = gains_by_halving and has_half_panels
+        may_spill = sorts and self._sorting.may_spill
+        return first_leaf(self.queries.tokens, on_gpu=self.on_gpu, is_halved=is_halved, may_spill=may_spill)
 
     @property
     def _can_afford_probes(self) -> bool:
@@ -308,12 +310,13 @@ class PointPass(FirstPass):
         return probed_keys <= min_slice_keys
 
     def _search(self, settings: Settings) -> Verdict:
-        """Search for the keys near each leaf of queries. Double the leaves until the mask fits the budget."""
+        """Search for the keys near each leaf of queries. Double the leaves until the runs fit, unless they spill."""
         arranged = self._in_search_order(settings)
         while settings.leaf <= max_leaf(self.queries.tokens, self.keys.tokens):
-            runs = self._runs(arranged, settings, self._max_runs(settings))
+            room = self._room(settings)
+            runs = self._runs(arranged, settings, room.collector())
             if runs is not None:
-                verdict = self._verdict(arranged, settings, runs)
+                verdict = self._verdict(arranged, settings, runs, room.strip_rows(runs))
                 if verdict is not None:
                     return verdict
             settings = settings._replace(leaf=2 * settings.leaf)
@@ -322,26 +325,32 @@ class PointPass(FirstPass):
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
         settings = Settings.from_record(stored)
         has_checksum = type(stored.get("checksum")) is int  # not a bool, which ``isinstance`` would accept
-        if settings is None or not has_checksum:
+        strip_rows = stored.get("strip", 0)
+        if settings is None or not has_checksum or not is_strip_size(strip_rows):
             return None
-        shared = self._with_shared_points
+        # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
+        shared = replace(self, may_spill=self.may_spill and strip_rows > 0)._with_shared_points
         if settings.by_segments != (shared._ordering.segments is not None):
             return None
-        sorted_sides = shared._sorting.sides if settings.sorts else ()
+        room = shared._room(settings)
+        collector = room.collector if room.may_spill else partial(RunCollector, UNLIMITED_RUNS)
         slots = slot_count(shared._ordering.segments)
-        findings = Findings.read(findings_path, stored["checksum"], sorted_sides, slots, len(self.queries.heads))
+        sides = shared._sorting.sides if settings.sorts else ()
+        empty = tuple(Arrangement.empty(side, slots, shared._sorting.new_store()) for side in sides)
+        findings = Findings.read(findings_path, stored["checksum"], empty, collector(), len(self.queries.heads))
+        del empty
         if findings is not None:
             arranged = shared._sort_inputs(findings.arrangements)
-            return shared._verdict(arranged, settings, findings.runs)
+            return shared._verdict(arranged, settings, findings.runs, strip_rows)
 
         # The file is missing or damaged, so search again. The gaps of earlier versions did not depend on the values.
         if stored.get("version") in range(FIRST_VERSION_WITH_VALUES, VERSION + 1):
             shared = shared.with_values(shared.values())
         arranged = shared._in_search_order(settings)
-        runs = shared._runs(arranged, settings, UNLIMITED_RUNS)
+        runs = shared._runs(arranged, settings, collector())
         if runs is None:
             return None
-        return shared._verdict(arranged, settings, runs)
+        return shared._verdict(arranged, settings, runs, strip_rows)
 
     @property
     def _score(self) -> Distance:
@@ -403,6 +412,7 @@ class PointPass(FirstPass):
             resources=self.resources,
             scratch=self.scratch,
             by_segments=self.by_segments,
+            may_spill=self.may_spill,
         )
 
     @property
@@ -412,9 +422,10 @@ class PointPass(FirstPass):
     def has_ample_room(self) -> bool:
         if not self.fits or isinstance(self._ordering.why_unsorted, NoRoomToSkip):
             return False
-        leaves = len(self.queries.heads) * self.queries.tokens / self._first_leaf
+        leaf = self._first_leaf(sorts=self._ordering.sorts)
+        room = self._room(Settings(self._ordering.sorts, leaf, probes=False))
         enough_runs = (
-            self._max_runs(Settings(self._ordering.sorts, self._first_leaf, probes=False)) >= AMPLE_RUNS * leaves
+            room.may_spill or room.max_runs >= AMPLE_RUNS * len(self.queries.heads) * self.queries.tokens / leaf
         )
         return enough_runs and not self._ordering.lacks_room_for_segments
 
@@ -452,6 +463,9 @@ class PointPass(FirstPass):
             spare_bytes=self._sorting.spare_bytes,
             segments=self._ordering.segments,
             share_order=self._sorting.heads_share_order,
+            spills=self._sorting.spills_points,
+            new_store=self._sorting.new_store,
+            scratch=self.scratch,
         )
         return self._sort_inputs(arranger.run())
 
@@ -478,35 +492,15 @@ class PointPass(FirstPass):
             order = replace(order, hidden_windows=windows.reshape(*self.queries.points.shape[:2], 2))
         return Arranged(arrangements, order)
 
-    def _room_for_mask(self, settings: Settings) -> int:
-        """Return the bytes that any sorted inputs leave to the mask."""
-        sorted_bytes = self._sorting.held_bytes if settings.sorts else 0
-        return self._sorting.room_bytes - sorted_bytes
+    def _room(self, settings: Settings) -> SearchRoom:
+        return SearchRoom(self._sorting, settings, self._run_bytes)
 
     @property
     def _run_bytes(self) -> int:
         return TRANSPOSED_RUN_BYTES if self.keys_are_rows else RUN_BYTES
 
-    def _max_runs(self, settings: Settings) -> int:
-        """Return how many runs fit the budget: beside the tree, and later as a mask."""
-        bytes_beside_tree = self._sorting.peak_room_bytes - self._search_bytes(settings)
-        mask_bytes = self._room_for_mask(settings)
-        if settings.sorts and self._sorting.disk_bytes:
-            mask_bytes //= ROOM_PARTS_WITH_DISK
-        return min(bytes_beside_tree // FOUND_RUN_BYTES, mask_bytes // self._run_bytes)
-
-    def _search_bytes(self, settings: Settings) -> int:
-        """Return the memory that a search holds apart from its runs."""
-        has_weights = self.visibility.has_weights
-        tree_bytes = Tree.size_bytes(self.keys.tokens, settings.cell, self._factors.nbytes, has_weights=has_weights)
-        size_bytes = tree_bytes + self.visibility.size_bytes
-        if settings.sorts:
-            kind_bytes = self.queries.tokens + self.keys.tokens  # one for each token
-            size_bytes += self._sorting.held_bytes + kind_bytes
-        return size_bytes
-
-    def _runs(self, arranged: Arranged, settings: Settings, max_runs: int) -> tuple[np.ndarray, ...] | None:
-        """Return the runs of each query head; None if they are more than ``max_runs``."""
+    def _runs(self, arranged: Arranged, settings: Settings, collector: RunCollector) -> tuple[Runs, ...] | None:
+        """Return the runs of each query head; None if the ``collector`` has no room for them."""
         segments = self._ordering.segments if settings.sorts else None
         return NearKeySearch(
             queries=self._bounded(self.queries, settings),
@@ -520,7 +514,8 @@ class PointPass(FirstPass):
             arranged=arranged,
             settings=settings,
             resources=self.resources,
-        ).runs(max_runs)
+            new_store=self._room(settings).tree_store,
+        ).runs(collector)
 
     @property
     def _run_keys(self) -> float:
@@ -534,55 +529,9 @@ class PointPass(FirstPass):
     def _overhead(self, verdict: Verdict) -> float:
         assert verdict.findings is not None
         leaf_rows = verdict.parameters[0]
-        return self._run_keys * leaf_rows * _run_count(verdict.findings.runs)
+        return self._run_keys * leaf_rows * run_count(verdict.findings.runs)
 
-    def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[np.ndarray]) -> Verdict | None:
-        """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used.
-
-        ``visible`` is the caller's mask, and ``live`` the part of it within the runs. Both are in sorted order if the
-        points are. They then still show any hidden windows, which are part of the order.
-        """
-        visible = self.visibility.intervals
-        if arranged.order is not None:
-            of_queries = arranged.arrangements[0]
-            of_keys = arranged.arrangements[-1]  # the same, if q is k
-            visible = sorted_intervals(of_queries, of_keys, self._ordering.segments, self._ordering.mask.leaves_one_out)
-        live = near_mask(runs, visible, self.queries.points.shape[1])
-        if not self._is_usable(live):
-            return None
-        # The orders and the runs, which a durable job stores so that it need not search again.
-        findings = Findings(arranged.arrangements, tuple(runs))
-        mask_bytes = self._run_bytes * _run_count(runs)
-        asked = self.attention.mask
-        verdict = Verdict(settings.method, settings.parameters, asked, live, findings.checksum, findings=findings)
-        if arranged.order is None:  # in stored order, the caller's conditions still apply
-            return replace(verdict, live=self.visibility.within(live), held_bytes=mask_bytes)
-
-        spare_bytes = self._room_for_mask(settings) - mask_bytes
-        order = replace(arranged.order, spare_bytes=spare_bytes)
-        conditions: list[Node] = []
-        if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read
-            conditions.append(FIRST_ARRAY)
-        if self._ordering.segments is not None and self._ordering.segments.are_inverse:
-            conditions.append(other_segments(self._ordering.segments, of_queries, of_keys))
-        if conditions:
-            live = Condition(joined_by("and", conditions), live)
-            visible = Condition(live.node, visible)
-        return replace(
-            verdict, live=live, visible=visible, order=order, held_bytes=self._sorting.held_bytes + mask_bytes,
-            points_checksum=_points_checksum(order),
-        )  # fmt: skip
-
-
-def _run_count(runs: Sequence[np.ndarray]) -> int:
-    """Return the number of runs of all heads. Those of one head are an array (3, n): first row, start and stop."""
-    return sum(head_runs.shape[1] for head_runs in runs)
-
-
-def _points_checksum(order: Order) -> int:
-    """Return the CRC-32 of the sorted inputs on which the search rests, so that a stale one is never used."""
-    checksum = 0
-    for source in (order.inputs.q, order.inputs.k, order.inputs.bias):
-        if source is not None:
-            checksum = zlib.crc32(array_of(source).view(np.uint8).data, checksum)
-    return checksum
+    def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[Runs], strip_rows: int) -> Verdict | None:
+        """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used."""
+        found = Found(arranged, tuple(runs), self._room(settings), self._ordering.mask, strip_rows)
+        return found.verdict(self.attention.mask) if self._is_usable(found.live) else None

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -14,6 +14,7 @@ from ..scoring.ranges import Range
 from ..storage import TokenSource
 from ..system.arithmetic import ceil_div
 from ..system.workers import reusable_workers
+from .arrays import Array
 from .table_decay import Classes
 from .token_tables import TokenTables
 
@@ -22,6 +23,8 @@ Head = tuple[int, int]  # a batch entry and a head
 TEMPORARY_SLICES = 12
 MIN_SLICE_BYTES = 64 << 10
 MAX_SLICE_BYTES = 1 << 20  # larger slices would not stay in the cache
+# The shares of a first pass's time in which it sorts the tokens, copies the inputs, and searches.
+SORT_SHARE, COPY_SHARE, SEARCH_SHARE = 0.4, 0.2, 0.4
 # The flags of a token. A special one has a NaN or an infinity in some input, numbers whose products may overflow,
 # or an entry of a table with which its scores do not fall.
 IS_SPECIAL = 1
@@ -51,6 +54,10 @@ class Resources:
     @property
     def size_bytes(self) -> int:
         return self.threads * TEMPORARY_SLICES * self.slice_bytes
+
+    def scaled(self, factor: float) -> Resources:
+        """Return the resources for a step that is this part of the work, and reports shares of itself."""
+        return replace(self, advance=lambda share: self.advance(factor * share))
 
     def slices(self, tokens: int, token_bytes: int, multiple: int = 1) -> list[Range]:
         """Split ``tokens`` into slices that begin at multiples of ``multiple``."""
@@ -119,9 +126,9 @@ class Side:
         """The classes of the tokens, if the score has a table of them."""
         return None if self.tables is None else self.tables.classes(self.axis)
 
-    def classes_at(self, places: np.ndarray | slice) -> np.ndarray | None:
+    def classes_at(self, places: Array | slice) -> np.ndarray | None:
         """Return the classes of some tokens, if they have any."""
-        return None if self.classes is None else self.classes.of_tokens[places]
+        return None if self.classes is None else self.classes.of_tokens[cast(Any, places)]
 
     @property
     def points(self) -> TokenSource:
@@ -167,15 +174,18 @@ class Side:
             flags |= self.classes.are_special(tokens)
         return Scan(points, norms, flags)
 
-    def flag_all(self, flags: np.ndarray, resources: Resources, spare_bytes: int) -> None:
+    def flag_all(self, flags: Array, resources: Resources, spare_bytes: int) -> None:
         """Set the flags of all tokens in ``flags`` (batch, heads, tokens). Each input is read once."""
 
         def flag(source: TokenSource, batch: int, heads: Range, blocks: Iterator[Range]) -> None:
             for some in blocks:
                 block = read_heads(source, batch, heads, some, self.dtype)
                 norms = np.einsum("hnd,hnd->hn", block, block)
-                flags[batch, heads.slice, some.slice] |= self._flags(source, block, norms)
+                new_flags = self._flags(source, block, norms)
+                for head in np.flatnonzero(new_flags.any(axis=1)).tolist():
+                    flags[batch, heads.start + head, some.slice] |= new_flags[head]
                 del block  # before the next is read
+                resources.advance(0)
 
         for source in self.distinct.values():
             for batch, heads in stored_together(source):

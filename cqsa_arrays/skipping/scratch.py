@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import tempfile
 import weakref
@@ -84,6 +83,8 @@ class ScratchFile:
 class ScratchSource(TokenSource):
     """The array at the beginning of a ``file``. It is read by position: a map would take 5 MiB of the budget."""
 
+    column_unit = 1
+
     def __init__(self, file: ScratchFile, shape: Shape4, dtype: np.dtype, label: str) -> None:
         self.shape = shape
         self.dtype = dtype
@@ -94,7 +95,6 @@ class ScratchSource(TokenSource):
         self._file = file
         self._rows = Rows(shape, dtype, 0, token_major=False)
         self._stage_tokens = max(1, STAGE_BYTES // self._rows.row_bytes)
-        os.ftruncate(file.raw.descriptor, math.prod(shape) * dtype.itemsize)
 
     @property
     def bytes_read(self) -> int:  # type: ignore[override]
@@ -115,6 +115,14 @@ class ScratchSource(TokenSource):
                 position = run.position + some.start * self._rows.row_bytes
                 stage = self._file.read(len(some) * self.shape[3], self.dtype, position)
                 copy_elements(target[some.slice], stage.reshape(len(some), -1))
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        block = np.empty((len(batch), len(heads), len(tokens), len(columns)), self.dtype)
+        for run in self._rows.runs(batch, heads, tokens):
+            for number, vector in enumerate(run.of(block)[:, 0]):
+                position = run.position + number * self._rows.row_bytes + columns.start * self.dtype.itemsize
+                self._file.raw.read_into(vector, position)
+        return block
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         for start, stop in self._rows.spans(batch, heads, tokens):

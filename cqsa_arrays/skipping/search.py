@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from .boxes import MAX_NODES, IsFar, Level, Tree, boxes_of
 from .clouds import HIDDEN, ORDINARY, SPECIAL, Cloud, classes_at
@@ -99,23 +100,25 @@ class HeadSearch:
     def _rounding(self) -> DistanceRounding:
         return DistanceRounding.of(len(self.factors), self.factors.dtype.name)
 
-    def runs(self, max_runs: int) -> np.ndarray | None:
-        """Return the runs (3, n) of all leaves: first row, first key, end. Return None if they exceed ``max_runs``.
+    def runs(self, max_runs: int) -> Iterator[np.ndarray]:
+        """Yield the runs (3, n) of ascending leaves: first row, first key, end.
 
-        Each leaf has at least one run, which may be empty, and its nearest run comes first.
+        Each leaf has at least one run, which may be empty, and its nearest run comes first. Threads search as many
+        leaves at a time as cannot have more than ``max_runs``, and at least a slice each.
         """
         if self._is_dense():
-            return np.array([[0], [0], [self._tree.tokens]])
-        counts: list[int] = []
+            yield np.array([[0], [0], [self._tree.tokens]])
+            return
 
         def search(rows: Range) -> np.ndarray:
-            runs = self._runs_of(rows) if sum(counts) <= max_runs else np.zeros((3, 0), np.intp)
-            counts.append(runs.shape[1])
-            return runs
+            self.resources.advance(len(rows))
+            return self._runs_of(rows)
 
+        threads = self.resources.threads
         slices = self.resources.slices(self.queries.tokens, max(24, self.factors.nbytes), self.leaf)
-        runs = self.resources.map(search, slices)
-        return None if sum(counts) > max_runs else np.ascontiguousarray(np.hstack(runs))
+        slice_runs = MAX_NODES * ceil_div(len(slices[0]), self.leaf)
+        for some in Range(0, len(slices)).split(threads * max(1, max_runs // (threads * slice_runs))):
+            yield from self.resources.map(search, slices[some.slice])
 
     @np.errstate(all="ignore")
     def _is_dense(self) -> bool:

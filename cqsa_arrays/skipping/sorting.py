@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from functools import partial
+from typing import NamedTuple, cast
 
 import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import Layout, TokenSource, describe_argument
+from ..storage.base.layout import Shape4
 from ..storage.sources.inputs import MASKS, Inputs
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
-from .arrangement import GROUPS, slot_count
+from .arrangement import GROUPS, slot_count, sorts_in_memory
+from .arrays import Array, FileArray, Store, Vector, flat
+from .file_sort import FileSorter
 from .order import Order, Scores
 from .permutation import PLACE_BYTES, PlacedRows, permuted, scatter
-from .reading import Resources, Side, each_block, identity, read_heads, stored_together
+from .reading import COPY_SHARE, Head, Resources, Side, each_block, identity, key_head_of, read_heads, stored_together
 from .scratch import ScratchFile, ScratchSource
 from .segments import ID_BYTES, Segments
 from .token_tables import with_tokens
@@ -28,6 +32,11 @@ MAX_TOKENS = 2**31 - 1
 MIN_MASK_BYTES = 1
 # The memory of each sorted id that kernels compare: its table, their copies, and the arrays from which these are made.
 COMPARED_ID_BYTES = 32
+# A level of a tree has at most this many arrays, each of which needs pages if it lies in a file.
+ARRAYS_PER_LEVEL = 7
+MAX_CACHE_BYTES = 2 << 20
+# Returns for some heads of a batch entry the sorted place of each token.
+type Places = Callable[[int, Range], Sequence[Array]]
 
 
 class _Copy(NamedTuple):
@@ -46,10 +55,19 @@ class _Copy(NamedTuple):
         return math.prod(self.source.shape) * self.source.dtype.itemsize
 
 
+class _Part(NamedTuple):
+    """The rows of some ``heads`` of a ``batch`` entry. Head i's places begin at ``i * tokens``."""
+
+    batch: int
+    heads: Range
+    blocks: Iterator[PlacedRows]
+
+
 @dataclass(frozen=True)
 class Sorting:
     """Sorts the inputs in memory. If they do not fit, all but q and k *spill* to scratch files.
 
+    If the kernel ``may_spill``, so do q and k, with their orders and the weights of the keys, if they are large.
     The result may take ``room_bytes``. While it is made, no plan runs, so the work may take ``peak_room_bytes``.
     """
 
@@ -61,6 +79,7 @@ class Sorting:
     resources: Resources
     scratch: str | None
     segments: Segments | None
+    may_spill: bool
 
     @property
     def is_square(self) -> bool:
@@ -96,8 +115,12 @@ class Sorting:
 
     @property
     def order_bytes(self) -> int:
+        return sum(len(side.heads) * 4 * side.tokens for side in self.sides) + self._group_bytes
+
+    @property
+    def _group_bytes(self) -> int:
         size_bytes = 0 if self.segments is None else 8 * GROUPS * slot_count(self.segments)
-        return sum(len(side.heads) * (4 * side.tokens + size_bytes) for side in self.sides)
+        return size_bytes * sum(len(side.heads) for side in self.sides)
 
     @property
     def _segment_bytes(self) -> int:
@@ -108,13 +131,20 @@ class Sorting:
             size_bytes += COMPARED_ID_BYTES * len(self.queries.heads) * (self.queries.tokens + self.keys.tokens)
         return size_bytes
 
+    @property
+    def _weight_bytes(self) -> int:
+        """The size of the bias and the boolean of one key."""
+        bias_bytes = 0 if self.visibility.bias is None else np.dtype(self.keys.dtype).itemsize
+        return bias_bytes + self.needs_booleans
+
+    @property
+    def key_bytes(self) -> int:
+        """The size of a key as a kernel takes it, with its values and weights."""
+        elements = sum(source.shape[3] for source in self.keys.sources.values())
+        return elements * np.dtype(self.keys.dtype).itemsize + self._weight_bytes
+
     def _held_bytes(self, *, spills: bool) -> int:
-        bytes_per_key = 0
-        if self.visibility.bias is not None:
-            bytes_per_key += np.dtype(self.keys.dtype).itemsize
-        if self.needs_booleans:
-            bytes_per_key += 1
-        bias_and_mask_bytes = bytes_per_key * len(self.queries.heads) * self.keys.tokens
+        bias_and_mask_bytes = self._weight_bytes * len(self.queries.heads) * self.keys.tokens
         copy_bytes = sum(copy.size_bytes for copy in self._copies if copy.is_points or not spills)
         table_bytes = 0 if self.keys.tables is None else self.keys.tables.table_bytes
         return self.order_bytes + bias_and_mask_bytes + copy_bytes + table_bytes + self._segment_bytes
@@ -132,14 +162,30 @@ class Sorting:
     def _spills(self) -> bool:
         return self._peak_bytes(spills=False) > self.room_bytes
 
+    @lazy_attribute
+    def spills_points(self) -> bool:
+        """Whether all arrays lie in files. The others need at least half of the room to pass through theirs."""
+        return self.may_spill and self._spills and self._peak_bytes(spills=True) > self.room_bytes // 2
+
+    def file_store(self) -> Store:
+        """Return a store whose large arrays lie in a file. The pages of a whole tree take half of the spare memory."""
+        arrays = ARRAYS_PER_LEVEL * self.keys.tokens.bit_length() * self.resources.threads
+        return Store(self.scratch, min(self.spare_bytes // 2 // arrays, MAX_CACHE_BYTES))
+
+    def new_store(self) -> Store:
+        """Return a store for an array with an entry for each token."""
+        return Store(self.scratch, cache_bytes=0) if self.spills_points else Store()
+
     @property
     def held_bytes(self) -> int:
         """The memory of the orders and of the sorted inputs."""
+        if self.spills_points:
+            return self._group_bytes + self._segment_bytes
         return self._held_bytes(spills=self._spills)
 
     @property
     def peak_bytes(self) -> int:
-        return self._peak_bytes(spills=self._spills)
+        return self.held_bytes if self.spills_points else self._peak_bytes(spills=self._spills)
 
     @property
     def spare_bytes(self) -> int:
@@ -148,34 +194,49 @@ class Sorting:
     @property
     def lacking_bytes(self) -> int:
         """How much more room sorting needs; at most 0 if it fits."""
-        mask_bytes = MIN_MASK_BYTES * len(self.queries.heads) * self.queries.tokens
+        mask_bytes = 0 if self.may_spill else MIN_MASK_BYTES * len(self.queries.heads) * self.queries.tokens
         return max(self.held_bytes + mask_bytes - self.room_bytes, self.peak_bytes - self.peak_room_bytes)
+
+    def _lies_in_file(self, copy: _Copy) -> bool:
+        return self.spills_points or (self._spills and not copy.is_points)
 
     @property
     def disk_bytes(self) -> int:
-        """The size of the scratch files."""
-        spilled = [copy for copy in self._copies if self._spills and not copy.is_points]
-        return sum(copy.size_bytes + PLACE_BYTES * math.prod(copy.source.shape[:3]) for copy in spilled)
+        """The size of the scratch files that stay while the call computes."""
+        size_bytes = sum(copy.size_bytes for copy in self._copies if self._lies_in_file(copy))
+        if self.spills_points:
+            size_bytes += self.order_bytes + self._weight_bytes * len(self.queries.heads) * self.keys.tokens
+        return size_bytes
 
-    def run(self, orders: Sequence[np.ndarray], outputs: Mapping[str, bool]) -> Order:
+    @property
+    def peak_disk_bytes(self) -> int:
+        """The size of the scratch files while they are made."""
+        spilled = [copy.source for copy in self._copies if self._lies_in_file(copy)]
+        rows = max((min(source.cell[1], source.shape[1]) * source.shape[2] for source in spilled), default=0)
+        copying_bytes = self.disk_bytes + PLACE_BYTES * rows
+        if not self.spills_points:
+            return copying_bytes
+        large_sides = [side for side in self.sides if not sorts_in_memory(side, self.spare_bytes)]
+        return self.order_bytes + max([copying_bytes, *map(FileSorter.disk_bytes, large_sides)])
+
+    def run(self, orders: Sequence[Array], outputs: Mapping[str, bool]) -> Order:
         """Sort the inputs by the ``orders`` of the ``sides``. Raises StorageError if ``scratch`` has no room."""
         query_order, key_order = orders[0], orders[-1]
+        places = [self._places(order) for order in orders]
         sources: dict[str, TokenSource] = {}
+        arrays: dict[str, Array] = {}
         for copy in self._copies:
-            order = key_order if copy.like_keys else query_order
-            name = " and ".join(copy.names)
-            source: TokenSource
-            if self._spills and not copy.is_points:
-                file = self._sorted_file(copy.source, order)
-                source = ScratchSource(file, copy.source.shape, copy.source.dtype, f"{name}, sorted in space")
-            else:
-                source = _as_source(sorted_copy(copy.source, order, self.resources, self.spare_bytes), name)
-            sources |= dict.fromkeys(copy.names, source)
-        sources |= self._sorted_bias_and_mask(key_order)
+            array = self._sorted_copy(copy, places[-1] if copy.like_keys else places[0])
+            arrays |= dict.fromkeys(copy.names, array)
+            sources |= dict.fromkeys(copy.names, self._as_source(array, array.shape, " and ".join(copy.names)))
+        for name, array in self._sorted_bias_and_mask(places[-1]).items():
+            batch, heads, keys, _ = array.shape
+            arrays[name] = array
+            sources[name] = self._as_source(array, (batch, heads, 1, keys), name)
         scores = self._scores(query_order, key_order)
-        return Order(Inputs(**sources), query_order, key_order, outputs, self.resources, self.scratch, scores=scores)
+        return Order(Inputs(**sources), arrays, query_order, key_order, outputs, self.resources, self.scratch, scores)
 
-    def _scores(self, query_order: np.ndarray, key_order: np.ndarray) -> Scores | None:
+    def _scores(self, query_order: Array, key_order: Array) -> Scores | None:
         """Return the score in both orders, if it has tables of the tokens. All heads then share one order."""
         if self.keys.tables is None:
             return None
@@ -184,76 +245,108 @@ class Sorting:
         queries = keys if query_order is key_order else query_order[0, 0]
         return Scores(asked, with_tokens(asked, queries, keys))
 
-    def _sorted_bias_and_mask(self, order: np.ndarray) -> dict[str, TokenSource]:
-        """Return the bias and the booleans of the keys of each query head, if there are any."""
+    def _places(self, order: Array) -> Places:
+        """Return the inverse of an ``order``. In memory, it is made again for the few heads that are read together."""
+        if not self.spills_points:
+            return partial(_inverse, cast(np.ndarray, order), self.resources)
+        batch, heads, tokens = order.shape
+
+        def numbers(of_head: Array) -> Iterator[PlacedRows]:
+            for some in self.resources.slices(tokens, 8):
+                yield PlacedRows(of_head[some.slice], np.arange(some.start, some.stop, dtype=np.int32)[:, None])
+
+        parts = (
+            _Part(entry, Range(head, head + 1), numbers(order[entry, head])) for entry, head in np.ndindex(batch, heads)
+        )
+        inverse = self._placed((batch, heads, tokens, 1), np.dtype(np.int32), parts, in_file=True)
+        return lambda entry, some_heads: [
+            flat(inverse[entry, head]) for head in range(some_heads.start, some_heads.stop)
+        ]
+
+    def _sorted_copy(self, copy: _Copy, places: Places) -> Array:
+        """Return the elements of a ``copy`` with the tokens of each head at their ``places``."""
+        source = copy.source
+        in_file = self._lies_in_file(copy)
+        # Half of the spare memory is for the rows that are put in order through a file.
+        reading_bytes = self.spare_bytes // 2 if in_file else self.spare_bytes
+        resources = self.resources.scaled(COPY_SHARE / len(self._copies) / math.prod(source.shape[:3]))
+
+        def blocks(batch: int, heads: Range) -> Iterator[PlacedRows]:
+            _, _, tokens, dim = source.shape
+            of_heads = places(batch, heads)
+            first_places = np.arange(len(heads))[:, None] * tokens
+            token_bytes = len(heads) * max(8, dim * source.dtype.itemsize)
+            # A block is still in use while the next is read.
+            for some in each_block(Range(0, tokens), resources.block_tokens(source, token_bytes, reading_bytes // 2)):
+                block_places = np.stack([of_head[some.slice] for of_head in of_heads]) + first_places
+                yield PlacedRows(block_places, read_heads(source, batch, heads, some, source.dtype))
+                resources.advance(block_places.size)
+
+        parts = (_Part(batch, heads, blocks(batch, heads)) for batch, heads in stored_together(source))
+        return self._placed(source.shape, source.dtype, parts, in_file=in_file)
+
+    def _sorted_bias_and_mask(self, places: Places) -> dict[str, Array]:
+        """Return any bias and booleans of the keys of each query head, as (batch, heads, keys, 1)."""
         batch, heads, _, _ = self.queries.points.shape
-        readers = {}
+        readers: dict[str, tuple[Callable[[Head], Vector], str]] = {}
         if self.visibility.bias is not None:
             readers["bias"] = self.visibility.key_bias, self.keys.dtype
         if self.needs_booleans:
             readers[MASKS[0]] = self.visibility.visible_keys, "bool"
-        sources = {}
+
+        def blocks(read: Callable[[Head], Vector], head: Head) -> Iterator[PlacedRows]:
+            entry, key_head = key_head_of(head, self.queries.points, self.keys.points)
+            [of_head] = places(entry, Range(key_head, key_head + 1))
+            vector = read(head)
+            for some in self.resources.slices(self.keys.tokens, 8):
+                yield PlacedRows(of_head[some.slice], vector[some.slice][:, None])
+
+        arrays = {}
         for name, (read, dtype) in readers.items():
-            array = allocate((batch, heads, 1, self.keys.tokens), dtype)
-            for entry, head in self.queries.heads:
-                vector = read((entry, head))
-                places = order[entry, head * order.shape[1] // heads]
-                for some in self.resources.slices(len(places), 8):
-                    array[entry, head, 0, some.slice] = vector[places[some.slice]]
-            sources[name] = _as_source(array, name)
-        return sources
+            parts = [
+                _Part(entry, Range(head, head + 1), blocks(read, (entry, head))) for entry, head in self.queries.heads
+            ]
+            shape = batch, heads, self.keys.tokens, 1
+            arrays[name] = self._placed(shape, np.dtype(dtype), parts, in_file=self.spills_points)
+        return arrays
 
-    def _sorted_file(self, source: TokenSource, order: np.ndarray) -> ScratchFile:
-        """Return a scratch file with the bytes of ``sorted_copy(source, order)``, without holding them in memory."""
-        file = ScratchFile(self.scratch)
-        file.require_space(math.prod(source.shape) * source.dtype.itemsize)
-        for batch, heads in stored_together(source):
-            self._write_sorted_heads(file, source, order, batch, heads)
-        return file
+    def _placed(self, shape: Shape4, dtype: np.dtype, parts: Iterable[_Part], *, in_file: bool) -> Array:
+        """Return an array with the rows of the ``parts`` at their places.
 
-    def _write_sorted_heads(
-        self, file: ScratchFile, source: TokenSource, order: np.ndarray, batch: int, heads: Range
-    ) -> None:
-        """Write the sorted vectors of some ``heads`` to their part of ``file``.
-
-        If they do not fit in memory, ``permuted`` first uses the file from there on as its own scratch space. The heads
-        must therefore be written in ascending order.
+        ``permuted`` first uses the file from a part's place on as its own scratch space, so the parts must ascend.
         """
-        _, head_count, tokens, dim = source.shape
-        row_bytes = dim * source.dtype.itemsize
-        start_byte = (batch * head_count + heads.start) * tokens * row_bytes
-        # Half of the spare memory is for reading the source, and half for the rows that are being put in order.
-        reading_bytes = self.spare_bytes // 2
-        ordering_bytes = max(self.spare_bytes // 2, self.resources.slice_bytes)
-        unsorted = _blocks(source, batch, heads, order, self.resources, reading_bytes)
-        for rows, vectors in permuted(unsorted, len(heads) * tokens, row_bytes, ordering_bytes, file, start_byte):
-            file.write(vectors, start_byte + rows.start * row_bytes)
+        if not in_file:
+            array = allocate(shape, dtype)
+            for batch, heads, blocks in parts:
+                for rows in blocks:
+                    scatter(array[batch, heads.slice], rows)
+            return array
+        _, head_count, tokens, dim = shape
+        row_bytes = dim * dtype.itemsize
+        file = ScratchFile(self.scratch)
+        file.require_space(math.prod(shape) * dtype.itemsize)
+        room_bytes = max(self.spare_bytes // 2, self.resources.slice_bytes)
+        for batch, heads, blocks in parts:
+            start_byte = (batch * head_count + heads.start) * tokens * row_bytes
+            for places, vectors in permuted(blocks, len(heads) * tokens, row_bytes, room_bytes, file, start_byte):
+                file.write(vectors, start_byte + places.start * row_bytes)
+                self.resources.advance(0)
+        file.resize(math.prod(shape) * dtype.itemsize)
+        # Two arrays of a head are probed, the keys and their weights. They share a quarter of the spare memory.
+        cache_bytes = min(self.spare_bytes // 8 // self.resources.threads, MAX_CACHE_BYTES)
+        return FileArray(file, 0, shape, dtype, cache_bytes)
+
+    @staticmethod
+    def _as_source(array: Array, shape: tuple[int, ...], name: str) -> TokenSource:
+        label = f"{name}, sorted in space"
+        if isinstance(array, FileArray):
+            return ScratchSource(array.file, cast(Shape4, shape), array.dtype, label)
+        return describe_argument(array.reshape(shape), label).tokens(Layout("bhnd"))
 
 
-def _as_source(array: np.ndarray, name: str) -> TokenSource:
-    return describe_argument(array, f"{name}, sorted in space").tokens(Layout("bhnd"))
-
-
-def sorted_copy(source: TokenSource, order: np.ndarray, resources: Resources, spare_bytes: int) -> np.ndarray:
-    """Return the elements of ``source`` with the tokens of each head in its ``order``, (batch, heads, tokens)."""
-    copy = allocate(source.shape, source.dtype)
-    for batch, heads in stored_together(source):
-        for rows in _blocks(source, batch, heads, order, resources, spare_bytes):
-            scatter(copy[batch, heads.slice], rows)
-    return copy
-
-
-def _blocks(
-    source: TokenSource, batch: int, heads: Range, order: np.ndarray, resources: Resources, spare_bytes: int
-) -> Iterator[PlacedRows]:
-    """Yield all vectors of some ``heads`` with their sorted places. Head i's places begin at ``i * tokens``."""
-    _, _, tokens, dim = source.shape
-    places = allocate((len(heads), tokens), np.int32)  # the inverse of the order
+def _inverse(order: np.ndarray, resources: Resources, batch: int, heads: Range) -> Sequence[Array]:
+    places = allocate((len(heads), order.shape[2]), np.int32)
     for head_places, head_order in zip(places, order[batch, heads.slice], strict=True):
-        for some in resources.slices(tokens, 8):
+        for some in resources.slices(len(head_order), 8):
             head_places[head_order[some.slice]] = np.arange(some.start, some.stop)
-    first_places = np.arange(len(heads))[:, None] * tokens
-    token_bytes = len(heads) * max(8, dim * source.dtype.itemsize)
-    # A block is still in use while the next is read.
-    for some in each_block(Range(0, tokens), resources.block_tokens(source, token_bytes, spare_bytes // 2)):
-        yield PlacedRows(places[:, some.slice] + first_places, read_heads(source, batch, heads, some, source.dtype))
+    return list(places)

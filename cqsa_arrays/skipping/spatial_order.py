@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,6 +18,14 @@ CELL = 12
 SAMPLE_POINTS = 24
 
 
+class Excerpt(NamedTuple):
+    """The places from ``first_place`` on of a tree with these node ``sizes``, in a head of this many ``tokens``."""
+
+    first_place: int
+    sizes: list[int]
+    tokens: int
+
+
 def sort_in_space(
     entries: np.ndarray,
     points: np.ndarray,
@@ -25,6 +34,7 @@ def sort_in_space(
     resources: Resources,
     *,
     counts_from_lowest: bool = True,
+    excerpt: Excerpt | None = None,
 ) -> None:
     """Sort each of the ``groups`` of ``entries`` in place. The entries are int64 indices of finite ``points``.
 
@@ -35,24 +45,18 @@ def sort_in_space(
     Coordinates count from the end of a node that is nearest to 0, or from 0 within it, so that they keep their digits.
     Jobs of 0.3.0 need ``counts_from_lowest``, with which a fill value such as -1e20 makes all others equal.
     """
-    tokens, dim = points.shape
+    _, dim = points.shape
+    first_place, sizes, tokens = excerpt or Excerpt(0, node_sizes(len(entries), dim), len(points))
     token_mask = (1 << tokens.bit_length()) - 1
     slice_entries = resources.slice_bytes // 8  # an entry has 8 bytes
 
     def sort_nodes(nodes: np.ndarray) -> None:
         """Sort each row of ``nodes`` (n, size) along the axis in which a sample of its points is widest."""
-        stride = ceil_div(nodes.shape[1], SAMPLE_POINTS)
-        sample = points.take(nodes[:, ::stride].T & token_mask, axis=0)
-        low = sample.min(axis=0)
-        high = sample.max(axis=0)
-        axes = ((high - low) * factors).argmax(axis=1)[:, None]
-        origins = np.take_along_axis(low if counts_from_lowest else np.clip(0, low, high), axes, 1)
+        sample = points.take(nodes[:, :: sample_stride(nodes.shape[1])].T & token_mask, axis=0)
+        axes, origins = widest_axes(sample, factors, counts_from_lowest=counts_from_lowest)
         for some in Range(0, nodes.shape[1]).split(slice_entries):
             members = nodes[:, some.slice] & token_mask
-            # The bits of each member's coordinate on its node's axis, counted from the node's origin.
-            bits = np.subtract(points.take(members * dim + axes), origins, dtype=np.float64).view(np.int64)
-            bits ^= (bits >> 63) & np.iinfo(np.int64).max  # negative floats then compare like integers
-            nodes[:, some.slice] = (bits & ~token_mask) | members
+            nodes[:, some.slice] = spatial_keys(points.take(members * dim + axes), origins, members, token_mask)
         nodes.sort(axis=1)
 
     def sort_levels(sizes: list[int], places: Range) -> None:
@@ -61,23 +65,44 @@ def sort_in_space(
             aligned_start = min(round_up(places.start, size), places.stop)
             aligned_stop = max(places.stop // size * size, aligned_start)
             if aligned_stop > aligned_start:
-                sort_nodes(entries[aligned_start:aligned_stop].reshape(-1, size))
+                sort_nodes(entries[aligned_start - first_place : aligned_stop - first_place].reshape(-1, size))
             for incomplete in (Range(places.start, aligned_start), Range(aligned_stop, places.stop)):
                 if len(incomplete) > CELL:
-                    sort_nodes(entries[None, incomplete.slice])
+                    sort_nodes(entries[None, incomplete.shifted(-first_place).slice])
+        resources.advance(len(places) * len(sizes) / all_levels / tokens)
 
-    sizes = _node_sizes(len(entries), dim)  # the node size of each remaining level, largest first
-    while sizes:
+    all_levels = len(sizes)
+    while sizes:  # the node size of each remaining level, largest first
         # Threads share the nodes of one level. Once a node fits a slice, its thread also sorts all levels below it.
         fits_slice = sizes[0] * max(8, points[0].nbytes) <= resources.slice_bytes
         levels = len(sizes) if fits_slice else 1
         nodes = [node for group in groups if len(group) for node in group.split_at_multiples(sizes[0])]
         resources.map(partial(sort_levels, sizes[:levels]), nodes)
-        del sizes[:levels]
+        sizes = sizes[levels:]
     entries &= token_mask
 
 
-def _node_sizes(tokens: int, dim: int) -> list[int]:
+def sample_stride(node_size: int) -> int:
+    """Return the distance between the places of a node's sample."""
+    return ceil_div(node_size, SAMPLE_POINTS)
+
+
+def widest_axes(sample: np.ndarray, factors: np.ndarray, *, counts_from_lowest: bool) -> tuple[np.ndarray, np.ndarray]:
+    """Return the widest axis (n, 1) of each node of a ``sample`` (points, n, D), and the origin of that coordinate."""
+    low = sample.min(axis=0)
+    high = sample.max(axis=0)
+    axes = ((high - low) * factors).argmax(axis=1)[:, None]
+    return axes, np.take_along_axis(low if counts_from_lowest else np.clip(0, low, high), axes, 1)
+
+
+def spatial_keys(coordinates: np.ndarray, origins: np.ndarray, tokens: np.ndarray, token_mask: int) -> np.ndarray:
+    """Return distinct integers that ascend with the ``coordinates``, and then with the ``tokens``."""
+    bits = np.subtract(coordinates, origins, dtype=np.float64).view(np.int64)
+    bits ^= (bits >> 63) & np.iinfo(np.int64).max  # negative floats then compare like integers
+    return (bits & ~token_mask) | tokens  # type: ignore[no-any-return]
+
+
+def node_sizes(tokens: int, dim: int) -> list[int]:
     """Return the node sizes of the levels that are sorted, from the root down.
 
     One sort splits its axis for several levels, if enough levels remain to split each other axis as often.

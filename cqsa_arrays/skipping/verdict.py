@@ -70,7 +70,7 @@ class Verdict:
     inputs.
 
     If the points are sorted, ``order`` has the sorted inputs, ``visible`` is the caller's mask in that order, and
-    ``points_checksum`` is the checksum of the sorted points.
+    ``points_checksum`` is the checksum of the sorted points. With ``strip_rows``, a CPU computes them in ``Strips``.
     """
 
     method: str
@@ -84,6 +84,7 @@ class Verdict:
     findings: Findings | None = field(default=None, compare=False)
     points_checksum: int = 0
     version: int = VERSION
+    strip_rows: int = 0
 
     def applied_to(self, asked: Attention) -> Attention:
         """Return what the kernels compute in place of the attention that the caller has ``asked`` for."""
@@ -100,6 +101,8 @@ class Verdict:
         stored = {"method": self.method, "parameters": list(self.parameters), "checksum": self.checksum}
         if self.version > 1:
             stored |= {"points": self.points_checksum, "version": self.version}
+        if self.strip_rows:
+            stored["strip"] = self.strip_rows
         return stored
 
     def __str__(self) -> str:

@@ -17,6 +17,7 @@ from ..calls.skipping import skipping
 from ..durable import JobFolder, SavedLane, stored_request
 from ..durable.records.call_record import unfinished_passes
 from ..engine import Inputs
+from ..skipping.arrays import Array
 from ..storage import TokenSource, dataset_in
 from ..storage.base.output_names import PASSES_SUFFIX
 from ..system.errors import ArgumentError
@@ -131,10 +132,10 @@ def _patches_of_lane(sampler: LaneSampler, total_rows: int, choose: PlaceChoice,
     return patches
 
 
-def _in_caller_order(patch: Patch, order: np.ndarray) -> Iterator[Patch]:
+def _in_caller_order(patch: Patch, order: Array) -> Iterator[Patch]:
     """Split a patch of rows that are sorted in space into a patch for each head, with the caller's row numbers."""
     for (b, batch), (h, head) in product(enumerate(patch.batch.split(1)), enumerate(patch.heads.split(1))):
-        rows = order[batch.start, head.start, patch.rows]
+        rows = order[batch.start, head.start].take(patch.rows)
         ascending = rows.argsort()
         yield Patch(batch, head, rows[ascending], patch.values[b : b + 1, h : h + 1, ascending])
 

@@ -73,7 +73,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
 
     kind = "attention"
     also_in_file = ("lse",)
-    accumulates_in_output = calibrates = takes_patches = True
+    accumulates_in_output = calibrates = takes_patches = takes_strips = True
     relevance: ClassVar[Relevance] = WEIGHTED_SUMS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
