@@ -121,7 +121,7 @@ class FileArray:
             indices = np.minimum(np.maximum(indices, 0), len(self) - 1)
         if not hasattr(self._caches, "pages"):
             self._caches.pages = _PageCache(self)
-        return self._caches.pages.take(self, indices)  # type: ignore[no-any-return]
+        return self._caches.pages.take(self, indices)
 
 
 class _PageCache:

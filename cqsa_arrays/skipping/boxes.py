@@ -178,7 +178,8 @@ class Tree:
 
     def _parents(self, below: Level) -> Level:
         level = self._empty_level(len(below.special) // 2)
-        joins = np.minimum, np.logical_or, _capped_sum, *3 * (np.minimum, np.maximum)  # for each field
+        joins: list[Callable[..., np.ndarray]] = [np.minimum, np.logical_or, _capped_sum]  # for each field
+        joins += 3 * [np.minimum, np.maximum]
         for some in self._pairs_of(below):
             for join, children, parents in zip(joins, below, level, strict=True):
                 if children is not None and parents is not None:
@@ -320,7 +321,7 @@ class Tree:
 
 
 def _capped_sum(counts: np.ndarray, other_counts: np.ndarray) -> np.ndarray:
-    return np.minimum(counts + other_counts, MAX_COUNT)  # type: ignore[no-any-return]
+    return np.minimum(counts + other_counts, MAX_COUNT)
 
 
 def _squares(differences: np.ndarray, factors: np.ndarray) -> np.ndarray:

@@ -179,7 +179,7 @@ class _FirstPoints(PointPass):
         if order is not None:
             held_bytes += self._sorting.held_bytes
             order = replace(order, spare_bytes=self._sorting.room_bytes - held_bytes)
-            checksum = zlib.crc32(order.keys.data, zlib.crc32(order.queries.data, checksum))
+            checksum = zlib.crc32(order.keys[:].data, zlib.crc32(order.queries[:].data, checksum))
         live = near_mask(runs, asked, self.queries.points.shape[1])
         return Verdict(settings.method, settings.parameters, asked, live, checksum, held_bytes, order, version=1)
 

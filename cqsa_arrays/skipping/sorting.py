@@ -162,7 +162,7 @@ class Sorting:
     def _spills(self) -> bool:
         return self._peak_bytes(spills=False) > self.room_bytes
 
-    @lazy_attribute
+    @property
     def spills_points(self) -> bool:
         """Whether all arrays lie in files. The others need at least half of the room to pass through theirs."""
         return self.may_spill and self._spills and self._peak_bytes(spills=True) > self.room_bytes // 2

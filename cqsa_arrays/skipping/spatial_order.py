@@ -99,7 +99,7 @@ def spatial_keys(coordinates: np.ndarray, origins: np.ndarray, tokens: np.ndarra
     """Return distinct integers that ascend with the ``coordinates``, and then with the ``tokens``."""
     bits = np.subtract(coordinates, origins, dtype=np.float64).view(np.int64)
     bits ^= (bits >> 63) & np.iinfo(np.int64).max  # negative floats then compare like integers
-    return (bits & ~token_mask) | tokens  # type: ignore[no-any-return]
+    return (bits & ~token_mask) | tokens
 
 
 def node_sizes(tokens: int, dim: int) -> list[int]:

@@ -179,7 +179,7 @@ class HeadStrips:
         if self._shown.hides_own:
             others = algebra.inverted(Window(0, 0, int(shifts[-1]))).intervals
             for layer in np.unique(layer_numbers[rectangles.own_keys(rows) > 0])[::-1].tolist():
-                layers[layer : layer + 1] = (layers[layer] & others).layers  # type: ignore[assignment]
+                layers[layer : layer + 1] = (layers[layer] & others).layers
         return Strip(spans, counted, Layers(tuple(layers)))
 
 

@@ -293,9 +293,9 @@ def first_passes(monkeypatch):
         trees.append(self)
         return search(self, *arguments, **keywords)
 
-    def recorded_runs(self, max_runs):
+    def recorded_runs(self, collector):
         trees.clear()
-        result = runs(self, max_runs)
+        result = runs(self, collector)
         found.append((self.settings.method, len(trees)))
         return result
 

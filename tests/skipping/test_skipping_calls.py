@@ -183,13 +183,13 @@ def order_without_room(one, **new):
 
 
 def test_no_cache_keeps_the_sorted_inputs(verdicts, monkeypatch):
-    copies, sorted_copy = [], sorting.sorted_copy
+    copies, sorted_copy = [], sorting.Sorting._sorted_copy
 
     def watched(*arguments):
         copies.append(weakref.ref((copy := sorted_copy(*arguments)).base))
         return copy
 
-    monkeypatch.setattr(sorting, "sorted_copy", watched)
+    monkeypatch.setattr(sorting.Sorting, "_sorted_copy", watched)
     cqsa.column_sums(X, OTHERS, score=NARROW)
     gc.collect()
     assert copies

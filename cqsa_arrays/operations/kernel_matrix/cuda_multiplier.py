@@ -128,7 +128,7 @@ class DeviceMultiplier:
         self._x_is_y = q_is_k(inputs) and (order is None or order.queries is order.keys)
         self._resident: _Resident | None = None
 
-        point_bytes = dim * itemsize + (0 if order is None else order.keys.itemsize)
+        point_bytes = dim * itemsize + (0 if order is None else order.keys.dtype.itemsize)
         spare_bytes = device_bytes - point_bytes * (keys if self._x_is_y else rows + keys)
         self._table_entries = math.prod(table_shape(checked.attention.score))
         spare_bytes -= self._table_entries * itemsize

@@ -11,7 +11,7 @@ from ...calls.request import Pass
 from ...scoring.masking.base import ANY
 from ...scoring.masking.patterns import of_intervals, runs_of
 from ...skipping.first_pass import MAX_LIVE_SHARE, pair_flops, pass_pairs
-from ...skipping.points import RUN_BYTES
+from ...skipping.search_room import RUN_BYTES
 from ...skipping.verdict import NORMALIZER, Verdict
 from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div
@@ -79,7 +79,7 @@ class TermProducts:
         self._rows = order.queries[0, 0]
         self._keys = order.keys[0, 0]
         self._leaf = verdict.parameters[0]
-        [self._usual_runs] = verdict.findings.runs
+        [self._usual_runs] = map(np.asarray, verdict.findings.runs)
         self._usual_pairs = self._leaf * int((self._usual_runs[2] - self._usual_runs[1]).sum())
         self._search: TermSearch | None = None
 

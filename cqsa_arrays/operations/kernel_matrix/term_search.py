@@ -93,7 +93,7 @@ class TermSearch:
     @property
     def has_finite_entries(self) -> bool:
         """Whether all entries are known to be finite, so that leaving out the zeros of ``v`` hides no NaN."""
-        return self._decay.ceiling < np.inf and not (self._queries.kinds.any() or self._keys.kinds.any())
+        return self._decay.ceiling < np.inf and not (self._queries.kinds[:].any() or self._keys.kinds[:].any())
 
     @np.errstate(all="ignore")
     def runs(self, leaves: np.ndarray, v: np.ndarray, max_runs: int) -> np.ndarray | None:
@@ -112,7 +112,7 @@ class TermSearch:
 
     def _runs_of_column(self, leaves: np.ndarray, column: np.ndarray, max_runs: int) -> list[np.ndarray]:
         """Return the runs of each slice of the ``leaves``. It stops once they exceed ``max_runs``."""
-        kinds = np.where(column == 0, np.uint8(HIDDEN), self._keys.kinds)
+        kinds = np.where(column == 0, np.uint8(HIDDEN), self._keys.kinds[:])
         weights = np.where(kinds == ORDINARY, np.log(np.abs(column)), -np.inf)
         tree = Tree(replace(self._keys, kinds=kinds, weights=weights), CELL, self._factors, self._resources)
         found: list[np.ndarray] = []
@@ -134,7 +134,7 @@ class TermSearch:
 
         def is_far(level: Level, owners: np.ndarray, nodes: np.ndarray) -> np.ndarray:
             assert level.heaviest is not None
-            scores = thresholds.take(owners) - widened(level.heaviest, 1, self._dtype).take(nodes)
+            scores = thresholds.take(owners) - widened(level.heaviest[:], 1, self._dtype).take(nodes)
             decay = self._decay.between(classes_at(widest, owners), classes_at(level.widest, nodes))
             gaps = tree.gaps(level, nodes, opposites.take(owners, axis=1))
             return decay.is_below(gaps, np.fmax(scores, underflow)) | (level.counts.take(nodes) == 0)
@@ -150,7 +150,7 @@ class TermSearch:
         queries = self._queries
         rows = np.minimum(numbers[:, None] * self._leaf + np.arange(self._leaf), queries.tokens - 1)
         points = queries.points.take(rows.ravel(), axis=0)
-        kinds = queries.kinds.take(rows)
+        kinds = queries.kinds[:].take(rows)
         boxes = boxes_of(points, kinds.ravel() == ORDINARY, np.arange(0, rows.size, self._leaf))
         coordinates = points.T.reshape(-1, *rows.shape)
         return _Leaves(numbers, coordinates, classes_at(queries.classes, rows), boxes, (kinds == SPECIAL).any(axis=1))
