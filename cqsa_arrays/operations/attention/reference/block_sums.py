@@ -12,10 +12,11 @@ import numpy as np
 from ....scoring.definitions import base_of
 from ....scoring.ranges import Range
 from ....scoring.scores.score import DotProduct, Score
+from ....system.arithmetic import ceil_div
 from ....system.maps import allocate
 from ...exact import finite
 from ...float_limits import ScoreOverflows, largest_magnitude
-from .rounding import PARTIAL_SUMS, ROUNDING, ScoreRounding
+from .rounding import PARTIAL_SUMS, ROUNDING, ScoreRounding, directions_and_peaks
 
 MEASURE_TOKENS = 1024
 """Number of keys after which the running sum of values is measured."""
@@ -71,20 +72,25 @@ class BlockSums(threading.local):
         if not isinstance(score, DotProduct):
             factor = 1.5 if getattr(score, "kind", "") == "laplacian" else 1  # the root halves it
             return _ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
-        queries = score.scale * queries
         # Each vector has its own unit, so that squares stay in range, also beside an outlier.
-        query_units, key_units = (np.abs(finite(x)).max(axis=-1, keepdims=True) for x in (queries, keys))
-        queries = queries / np.where(query_units > 0, query_units, 1.0)
-        keys = keys / np.where(key_units > 0, key_units, 1.0)
+        rows, row_units = directions_and_peaks(score.scale * queries.reshape(-1, keys.shape[1]))
+        keys, key_units = directions_and_peaks(keys)
         dim = keys.shape[1]
-        products = np.square(queries) @ np.square(keys).T
-        partial = np.zeros(products.shape)
-        squares = np.zeros(products.shape)
-        for part in np.array_split(np.arange(dim), PARTIAL_SUMS):
-            partial += queries[..., part] @ keys[:, part].T
-            squares += np.square(partial)
-        sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
-        return query_units * (np.sqrt(products) + sums) * key_units.T
+        partial = np.zeros((len(rows), len(keys)))
+        squares = np.zeros(partial.shape)
+        terms = np.empty(partial.shape)
+        stop = 0
+        for part in range(PARTIAL_SUMS):
+            first, stop = stop, stop + ceil_div(dim - part, PARTIAL_SUMS)
+            partial += np.matmul(rows[:, first:stop], keys[:, first:stop].T, out=terms)
+            squares += np.square(partial, out=terms)
+        sizes = np.sqrt(squares, out=squares)
+        sizes *= ROUNDING * math.sqrt(dim / PARTIAL_SUMS)
+        np.matmul(np.square(rows), np.square(keys, out=keys).T, out=terms)
+        sizes += np.sqrt(terms, out=terms)
+        sizes *= row_units[:, None]
+        sizes *= key_units
+        return sizes.reshape(base.shape)
 
     def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return the weights ``exp(score - shift)``, their sums, and the weighted sums of the values.

@@ -97,36 +97,45 @@ class ScoreRounding:
         ``sizes`` are those of the numbers that were rounded on the way to the scores. If keys repeat, ``buckets`` has a
         random number below ``2 * GROUPS`` for each, the same for equal keys.
         """
-        seen = scores > -np.inf
+        # This is most of the work of a short check, so it reuses its arrays.
+        error = np.abs(scores)
+        error += sizes
+        error += np.abs(self.largest)
         # A bias of finfo(float64).min hides a key: an overflow here would make it count.
-        sizes = np.minimum(sizes + np.abs(scores) + np.abs(self.largest), np.finfo(np.float64).max)
-        error = np.where(seen, self.score_error * sizes, 0.0)
+        np.minimum(error, np.finfo(np.float64).max, out=error)
+        error *= self.score_error
+        error[~(scores > -np.inf)] = 0.0
         # The largest weight that each key may get: to first order for a small error, else by the exponential, up to 1.
-        max_weights = weights * (1 + error)
-        if not error.max() < 0.5:  # also if it is NaN
+        max_weights = 1 + error
+        max_weights *= weights
+        are_small = error.max() < 0.5  # not if it is NaN
+        if not are_small:
             max_weights = np.where(error < 0.5, max_weights, np.exp(np.minimum(scores - self.largest + error, 0.0)))
-        changes = max_weights * np.minimum(error, 1.0)  # how far each weight may move
-        # A value is its direction times its largest element. That element and the row's unit go into ``terms``.
-        values = finite(values)
-        peaks = np.abs(values).max(axis=1)
-        directions = values / np.where(peaks > 0, peaks, 1.0)[:, None]
-        factors = np.stack([changes, weights])
-        terms = factors * peaks
-        units = terms.max(axis=(0, 3))
-        terms /= np.where(units > 0, units, 1.0)[..., None]
+        lse = np.vecdot(max_weights, error)
+        changes = max_weights  # how far each weight may move
+        changes *= error if are_small else np.minimum(error, 1.0)
+        # A value is its direction times its largest element. That element and the row's unit go into the terms.
+        directions, peaks = directions_and_peaks(finite(values))
+        squared_norms = np.vecdot(directions, directions)
+        change_terms = np.multiply(changes, peaks, out=error)
+        weight_terms = weights * peaks
+        units = np.maximum(change_terms.max(axis=2), weight_terms.max(axis=2))
         sums = np.empty(self._sums.shape)
-        sums[..., :-2] = (factors * terms) @ directions
-        sums[..., -2] = np.square(factors).sum(axis=3)
-        sums[..., -1] = np.square(terms) @ np.square(directions).sum(axis=1)
+        products = np.empty(weights.shape)
+        for total, factors, terms in zip(sums, (changes, weights), (change_terms, weight_terms), strict=True):
+            terms /= np.where(units > 0, units, 1.0)[..., None]
+            total[..., :-2] = np.multiply(factors, terms, out=products) @ directions
+            total[..., -2] = np.vecdot(factors, factors)
+            total[..., -1] = np.square(terms, out=products) @ squared_norms
         # With random signs, the squares of these sums are on average the sum of squares over distinct keys.
         # There are groups only if keys repeat. The lowest bit of a bucket is the sign, and the rest is the group.
         groups = np.empty(self._groups.shape)
         for number, group in enumerate(groups):
             in_group = buckets // 2 == number
             signs = 1 - 2 * (buckets[in_group] % 2)
-            group[..., :-1] = (terms[0][..., in_group] * signs) @ directions[in_group]
+            group[..., :-1] = (change_terms[..., in_group] * signs) @ directions[in_group]
             group[..., -1] = changes[..., in_group] @ signs
-        self.add_sums((max_weights * error).sum(axis=2), sums, groups, units)
+        self.add_sums(lse, sums, groups, units)
 
     def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> np.ndarray:
         """Return the fields of the ``Rounding`` of these results, (4, g, R)."""
@@ -141,6 +150,16 @@ class ScoreRounding:
         units = units / weight_sum
         fields = np.array([units * out_error, self._lse / weight_sum, units * spread, self._running / weight_sum])
         return np.where(is_finite, fields, 0.0)
+
+
+def directions_and_peaks(vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return ``vectors`` (..., D), each divided by its largest finite magnitude, and these magnitudes."""
+    directions = np.abs(vectors)
+    peaks = directions.max(axis=-1)
+    if not np.isfinite(peaks).all():
+        peaks = finite(directions).max(axis=-1)
+    np.divide(vectors, np.where(peaks > 0, peaks, 1.0)[..., None], out=directions)
+    return directions, peaks
 
 
 def _distance(sums: np.ndarray, out: np.ndarray) -> np.ndarray:
