@@ -144,7 +144,7 @@ def test_the_reference_reads_one_box_around_each_cell(monkeypatch):
     rows_in_box = ReferencePatches.rows_in_box
     monkeypatch.setattr(ReferencePatches, "rows_in_box", lambda *call: boxes.append(call[1]) or rows_in_box(*call))
     assert cqsa.verify(out, rows, rows, values, rows=10, **how).passed
-    assert len(boxes) == 4 * 10  # a query, its keys in two sweeps, and its values
+    assert len(boxes) == 3 * 10  # a query, its keys for both sweeps, and its values
     assert max(map(len, boxes)) == 5**3
     wrong = how | {"mask": cqsa.grid_window(volume.shape, 2)}
     assert not cqsa.verify(out, rows, rows, values, rows=10, **wrong).passed

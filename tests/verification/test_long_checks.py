@@ -2,7 +2,9 @@
 
 import platform
 import threading
+import tracemalloc
 from dataclasses import astuple
+from types import SimpleNamespace
 
 import h5py
 import numpy as np
@@ -15,10 +17,11 @@ from cqsa_arrays.cli import main
 from cqsa_arrays.engine import progress
 from cqsa_arrays.kernels.numba import loops
 from cqsa_arrays.operations import exact
-from cqsa_arrays.operations.attention.reference import numba_sums
+from cqsa_arrays.operations.attention.reference import numba_sums, sweeps
 from cqsa_arrays.operations.attention.reference import rows as reference
 from cqsa_arrays.operations.attention.reference.block_sums import BlockSums, Scores
 from cqsa_arrays.operations.attention.reference.numba_sums import NumbaSums, NumbaSumsAndBounds
+from cqsa_arrays.operations.attention.reference.rounding import ScoreRounding
 from cqsa_arrays.planner.sample import Sample
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
@@ -189,8 +192,51 @@ def test_each_row_of_a_window_reads_only_its_keys(window_output, monkeypatch):
         assert cqsa.verify(window_output, rows=rows).passed
         return sum(sizes)
 
-    # Keys twice, values, the query, the output and its log-sum-exp. The samples that identify the inputs cancel.
+    # Keys, values, the query, the output and its log-sum-exp. The samples that identify the inputs cancel.
+    assert bytes_read(12) - bytes_read(2) == 10 * ((2 * 128 + 2) * 16 + 4)
+    monkeypatch.setattr(sweeps, "_MAX_KEPT_ELEMENTS", 8)  # too many keys to keep, so each sweep reads them
     assert bytes_read(12) - bytes_read(2) == 10 * ((3 * 128 + 2) * 16 + 4)
+
+
+@pytest.mark.parametrize("case", ["plain", "causal", "equal keys"])
+def test_keeping_the_keys_for_the_second_sweep_changes_no_bit(case, monkeypatch):
+    kept = results(**CASES[case])
+    monkeypatch.setattr(sweeps, "_MAX_KEPT_ELEMENTS", 0)
+    np.testing.assert_equal(results(**CASES[case]), kept)
+
+
+def test_the_bounds_of_numpy_reuse_their_arrays():
+    rng = np.random.default_rng(0)
+    queries = rng.normal(size=(1, 64, 4))
+    keys = rng.normal(size=(4096, 4))
+    scores = queries @ keys.T
+    weights = np.exp(scores)
+    rounding = ScoreRounding(np.zeros((1, 64)), 4, "float32", repeats=False)
+
+    def peak_arrays(function, *arguments):
+        tracemalloc.start()
+        try:
+            function(*arguments)
+            return tracemalloc.get_traced_memory()[1] / scores.nbytes
+        finally:
+            tracemalloc.stop()
+
+    assert peak_arrays(BlockSums().sizes, PRODUCT, queries, keys, scores) < 3.5
+    assert peak_arrays(rounding.add, scores, weights, weights, np.empty(0, np.int64), keys) < 4.5
+
+
+@pytest.mark.parametrize(("largest_error", "exponentials"), [(1e-6, 1), (9e-4, 1), (0.1, 2), (50.0, 2)])
+def test_small_errors_of_a_log_sum_exp_need_no_second_exponential(largest_error, exponentials, monkeypatch):
+    rng = np.random.default_rng(0)
+    scores = rng.normal(size=(5, 300))
+    errors = rng.uniform(0, largest_error, scores.shape)
+    expected = np.logaddexp.reduce(scores + errors, axis=1) - np.logaddexp.reduce(scores, axis=1)
+    calls = []
+    weights_of = exact._largest_and_weights
+    monkeypatch.setattr(exact, "_largest_and_weights", lambda scores: calls.append(1) or weights_of(scores))
+    tile = exact._tile_lse(SimpleNamespace(scores=scores, errors=errors, overflows=None))
+    np.testing.assert_allclose(tile.upper - tile.lse, expected, rtol=2e-7)
+    assert len(calls) == exponentials
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,8 @@ from .rounding import SCORE_ERROR, ScoreRounding
 _CONDITION_PAIRS = 1 << 16
 # The temporary arrays of a block, for each of its scores or each element of its keys.
 _TEMPORARY_BYTES = 64
+# Rows that see few keys spend their time on short reads. Up to this many elements are kept for the second sweep.
+_MAX_KEPT_ELEMENTS = 1 << 22
 
 
 class _Sums(NamedTuple):
@@ -60,6 +62,7 @@ class HeadResults(NamedTuple):
 class KeyBlock(NamedTuple):
     """Keys, and the indices of the ``rows`` that see any. ``visible`` is (rows, tokens), or None if they see all."""
 
+    number: int  # the same in both sweeps
     tokens: np.ndarray  # ascending
     rows: np.ndarray
     visible: np.ndarray | None
@@ -93,7 +96,8 @@ class HeadReference:
         """Return the results, with the errors that a kernel may have."""
         block_keys = min(self.block_tokens, int(self.seen.key_counts.max()))
         keep_freed_heap(_TEMPORARY_BYTES * block_keys * max(self.steps.rows_at_once, self.queries.shape[2]))
-        largest, repeats = self._first_sweep()
+        kept_keys: dict[int, np.ndarray] = {}  # by the number of their block
+        largest, repeats = self._first_sweep(kept_keys)
         shift = np.where(largest == -np.inf, 0.0, largest)  # -inf minus -inf would be NaN
         weight_sum = np.zeros(shift.shape)
         value_sum = np.zeros((*shift.shape, self.value_dim))
@@ -104,7 +108,8 @@ class HeadReference:
         @np.errstate(all="ignore")
         @single_threaded_blas_here()
         def compute(block: KeyBlock) -> list[_Sums]:
-            return self._block_sums(block, shift, repeats)
+            keys = kept_keys.pop(block.number) if block.number in kept_keys else self.read("k", block.tokens)
+            return self._block_sums(block, keys, shift, repeats)
 
         def take(_block: KeyBlock, block_sums: list[_Sums]) -> None:
             for sums in block_sums:
@@ -134,9 +139,8 @@ class HeadReference:
         # The weights of the infinite values are normalized, too.
         return HeadResults(out, lse, errors, infinities.scaled(-np.log(weight_sum)), range_errors)
 
-    def _block_sums(self, block: KeyBlock, shift: np.ndarray, repeats: bool) -> list[_Sums]:
+    def _block_sums(self, block: KeyBlock, keys: np.ndarray, shift: np.ndarray, repeats: bool) -> list[_Sums]:
         """Return what one block adds in the second sweep, where the weights are ``exp(score - shift)``."""
-        keys = self.read("k", block.tokens)
         values = self.read("v", block.tokens)
         buckets = np.empty(0, np.int64)
         if repeats:  # the top five bits of a key's hash choose its group and its sign
@@ -162,11 +166,13 @@ class HeadReference:
             sums.append(_Sums(rows, weight_sums, value_sums, rounding, infinities, range_errors))
         return sums
 
-    def _first_sweep(self) -> tuple[np.ndarray, bool]:
+    def _first_sweep(self, kept_keys: dict[int, np.ndarray]) -> tuple[np.ndarray, bool]:
         """Return each row's largest score, and whether any key equals a nearby key or one of the first keys.
 
-        Equal keys have equal rounding errors, which do not average out.
+        Equal keys have equal rounding errors, which do not average out. If the rows see few keys, this adds them all
+        to ``kept_keys``.
         """
+        keeps_keys = self.seen.pairs * self.queries.shape[2] <= _MAX_KEPT_ELEMENTS
         largest = np.full(self.queries.shape[:2], -np.inf)
         repeats = False
         first_hashes: np.ndarray | None = None
@@ -175,6 +181,8 @@ class HeadReference:
         def compute(block: KeyBlock) -> np.ndarray:
             nonlocal repeats, first_hashes
             keys = self.read("k", block.tokens)
+            if keeps_keys:
+                kept_keys[block.number] = keys.copy()  # the next read reuses the buffer
             if not repeats:
                 hashes = self.steps.hashes(keys)
                 if first_hashes is None:
@@ -193,14 +201,14 @@ class HeadReference:
 
     def _blocks(self, *, first_sweep: bool) -> Iterator[KeyBlock]:
         """Yield the blocks that any row sees, and count the progress. The first sweep takes a quarter of the time."""
-        for tokens, rows, pairs in self.seen.blocks(self.block_tokens):
+        for number, (tokens, rows, pairs) in enumerate(self.seen.blocks(self.block_tokens)):
             if pairs == len(rows) * len(tokens) and not isinstance(self.attention.mask, Condition):
-                yield KeyBlock(tokens, rows, None)
+                yield KeyBlock(number, tokens, rows, None)
             else:
                 visible = self._visible(rows, tokens)
                 sees_keys = visible.any(axis=1)
                 if sees_keys.any():
-                    yield KeyBlock(tokens, rows[sees_keys], visible[sees_keys])
+                    yield KeyBlock(number, tokens, rows[sees_keys], visible[sees_keys])
             self.advance((0.25 if first_sweep else 0.75) * pairs / self.seen.pairs)
 
     def _visible(self, rows: np.ndarray, keys: np.ndarray) -> np.ndarray:
