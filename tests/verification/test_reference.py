@@ -192,7 +192,7 @@ def test_reads_are_bounded_and_leave_out_what_no_row_sees():
     )
     assert q.tokens_read == [Range(3, 6), Range(80, 81)]
     assert v.tokens_read == [Range(0, 6), Range(76, 81)]
-    assert k.tokens_read == 2 * v.tokens_read
+    assert k.tokens_read == v.tokens_read  # so few keys are kept for the second sweep
 
 
 @pytest.mark.parametrize(
