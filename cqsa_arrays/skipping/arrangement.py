@@ -159,10 +159,10 @@ class Arranger:
         flags = flags.astype(np.uint8)
         shown = np.zeros(len(flags), bool)
         for query_head in distinct_heads:
-            is_visible = self.visibility.visible_keys(query_head)
+            is_visible = self.visibility.visible_keys(query_head)[:]
             shown |= is_visible
             if self.visibility.bias is not None:  # a bias of +inf or NaN sets IS_SPECIAL, the lowest bit
-                flags |= is_visible & ~(self.visibility.key_bias(query_head) < np.inf)
+                flags |= is_visible & ~(self.visibility.key_bias(query_head)[:] < np.inf)
             if self.keys.allows_nan_values:
                 flags[spoiling_keys(self.keys, head, is_visible, self.segments, self.resources)] |= IS_SPECIAL
         kinds = kinds_of(flags, shown)

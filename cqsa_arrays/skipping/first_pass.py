@@ -263,8 +263,11 @@ class FirstPass(ABC):
 
     @property
     def _vector_bytes(self) -> int:
-        """The memory for the weights and flags of one head."""
-        return self.visibility.size_bytes
+        """The memory for the weights and flags of one head, or for their pieces if the points may spill."""
+        if not self.may_spill:
+            return self.visibility.size_bytes
+        heads = self.queries.points.shape[1] // self.keys.points.shape[1] if self.visibility.differs_by("head") else 1
+        return min(self.visibility.size_bytes, self.visibility.streaming_bytes(heads * self.resources.threads))
 
     @property
     def _value_dim(self) -> int:

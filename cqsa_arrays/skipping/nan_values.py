@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..scoring.ranges import Range
-from .reading import Head, Resources, Side, each_block, read_block
+from .arrays import Vector
+from .pieces import each_advancing
+from .reading import Head, Resources, Side, read_block
 from .segments import Segments
 
 # A query sees at least one of this many keys, if they have different owners: a mask hides at most one owner from it.
@@ -16,7 +17,7 @@ SPOILING_KEYS = 2
 
 
 def spoiling_keys(
-    keys: Side, head: Head, is_visible: np.ndarray, segments: Segments | None, resources: Resources
+    keys: Side, head: Head, is_visible: Vector, segments: Segments | None, resources: Resources
 ) -> np.ndarray:
     """Return the first visible keys of a ``head`` that have NaN, for each column and each segment that is searched.
 
@@ -34,20 +35,24 @@ def spoiling_keys(
     # A case is a column in a searched segment.
     counts = np.zeros(columns * (1 if searched is None else len(searched)), np.uint8)
     last_owners = np.full(len(counts), -1, np.int32)
-    found = []
+    found = [np.zeros(0, np.intp)]
     block_tokens = resources.block_tokens(values, 8 * columns, resources.size_bytes // 4)
-    for block in each_block(Range(0, keys.tokens), block_tokens):
-        is_nan = np.isnan(read_block(values, head, block, keys.dtype)) & is_visible[block.slice, None]
-        if ids is not None and searched is not None:
-            is_nan &= np.isin(ids[block.slice], searched)[:, None]
+    for block in each_advancing(keys.tokens, resources, block_tokens):
+        is_nan = np.isnan(read_block(values, head, block, keys.dtype)) & is_visible[block.slice][:, None]
+        block_ids = None if ids is None else ids[block.slice]
+        if block_ids is not None and searched is not None:
+            is_nan &= np.isin(block_ids, searched)[:, None]
         for some in resources.slices(len(block), 8 * columns):
-            tokens, cases = np.nonzero(is_nan[some.slice])
-            tokens += block.start + some.start
-            if ids is not None and searched is not None:
-                cases += columns * searched.searchsorted(ids[tokens])
-            owners = ids[tokens] if ids is not None and are_inverse else tokens
+            places, cases = np.nonzero(is_nan[some.slice])
+            places += some.start
+            tokens = block.start + places
+            if block_ids is not None and searched is not None:
+                cases += columns * searched.searchsorted(block_ids[places])
+            owners = block_ids[places] if block_ids is not None and are_inverse else tokens
             for _ in range(SPOILING_KEYS):
                 lacking = np.flatnonzero((counts[cases] < SPOILING_KEYS) & (last_owners[cases] != owners))
+                if not len(lacking):
+                    break
                 new_cases, first = np.unique(cases[lacking], return_index=True)
                 counts[new_cases] += 1
                 last_owners[new_cases] = owners[lacking[first]]

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ..scoring.ranges import Range
+from .pieces import each_advancing
 from .reading import Head, Resources, Side, read_block
 from .visibility import Visibility
 
 
 def have_same_points(side: Side, head: Head, other_side: Side, other_head: Head, resources: Resources) -> bool:
     """Whether two heads with equally many tokens have the same points. It stops at the first slice that differs."""
-    for tokens in resources.slices(side.tokens, side.point_bytes):
+    for tokens in each_advancing(side.tokens, resources, max(1, resources.slice_bytes // side.point_bytes)):
         points = read_block(side.points, head, tokens, side.dtype)
         other_points = read_block(other_side.points, other_head, tokens, side.dtype)
         if not np.array_equal(points, other_points, equal_nan=True):
@@ -23,10 +23,11 @@ def have_same_points(side: Side, head: Head, other_side: Side, other_head: Head,
 
 def heads_agree(sides: Sequence[Side], visibility: Visibility, resources: Resources) -> bool:
     """Whether all heads of each of the ``sides`` have the same points. The first side's must show the same queries."""
-    rows = Range(0, visibility.lengths["query"])
     first, *others = sides[0].heads
     if visibility.differs_by("batch") or visibility.differs_by("head"):
-        shown = visibility.shown_queries(first).within(rows)
-        if not all(np.array_equal(shown, visibility.shown_queries(head).within(rows)) for head in others):
-            return False
+        shown = visibility.shown_queries(first)
+        for other in map(visibility.shown_queries, others):
+            blocks = each_advancing(visibility.lengths["query"], resources)
+            if not all(np.array_equal(shown.within(some), other.within(some)) for some in blocks):
+                return False
     return all(have_same_points(side, first, side, head, resources) for side in sides for head in side.heads[1:])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -15,9 +16,11 @@ from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource
 from ..system.arithmetic import ceil_div
+from .arrays import Vector
 from .decay import DistanceRounding, decay_of
 from .first_pass import SAMPLE_POINTS
-from .reading import MIN_SLICE_BYTES, Head, Resources, Side, each_block, identity, key_head_of, read_block
+from .pieces import each_advancing
+from .reading import MIN_SLICE_BYTES, Head, Resources, Side, identity, key_head_of, read_block
 from .segments import Segments
 from .spatial_order import CELL
 from .tiers import MAX_DIM
@@ -136,7 +139,7 @@ class Sample:
         nearest = np.full((len(queries), rank), np.inf, self.keys.dtype)
         token_bytes = max(self.keys.point_bytes, len(queries) * nearest.itemsize)
         block_tokens = self.resources.block_tokens(self.keys.points, token_bytes, self.resources.size_bytes // 4)
-        for some in each_block(Range(0, self.keys.tokens), block_tokens):
+        for some in each_advancing(self.keys.tokens, self.resources, block_tokens):
             keys = read_block(self.keys.points, key_head, some, self.keys.dtype)
             coordinates = np.ascontiguousarray(keys.T)  # NumPy is slow along short rows
             is_shown = shown.within(some)
@@ -186,28 +189,50 @@ class Sample:
         rows, keys = self.visibility.extent(self.visibility.intervals.of(*head))
         if not len(rows):
             return np.zeros(1, np.intp), np.zeros(1, np.intp)
-        key_tokens = self._tokens_to_sample("key", head, keys)
-        query_tokens = self._tokens_to_sample("query", head, rows)
-        steps = np.arange(SAMPLE_POINTS)
-        key_steps = steps * len(key_tokens) // SAMPLE_POINTS
-        query_steps = (2 * steps[::2] + 1) * len(query_tokens) // (2 * SAMPLE_POINTS)
-        key_places = np.array([key_tokens[step] for step in key_steps.tolist()])
-        query_places = np.array([query_tokens[step] for step in query_steps.tolist()])
+        key_places = self._tokens_to_sample("key", head, keys, np.arange(0, 2 * SAMPLE_POINTS, 2))
+        query_places = self._tokens_to_sample("query", head, rows, np.arange(1, 2 * SAMPLE_POINTS, 4))
         if self.visibility.has_weights:
-            key_places = _spread_among(self.visibility.visible_keys(head), key_places)
+            key_places = self._spread_among(self.visibility.visible_keys(head), key_places)
         shown = self.visibility.shown_queries(head).flags
         if shown is not None:
-            query_places = _spread_among(shown, query_places)
+            query_places = self._spread_among(shown, query_places)
         return key_places, query_places
 
-    def _tokens_to_sample(self, axis: str, head: Head, runs: np.ndarray) -> range | np.ndarray:
-        """Return the tokens of a typical segment, or else all from the first of the ``runs`` to the last."""
+    def _tokens_to_sample(self, axis: str, head: Head, runs: np.ndarray, steps: np.ndarray) -> np.ndarray:
+        """Return the tokens at some of ``2 * SAMPLE_POINTS`` even ``steps`` through a typical segment, or ``runs``."""
+        count = sum(map(len, self._typical_tokens(axis, head)))
+        if not count:
+            return runs[0, 0] + steps * int(runs[-1, 1] - runs[0, 0]) // (2 * SAMPLE_POINTS)
+        ranks = steps * count // (2 * SAMPLE_POINTS)
+        places = []
+        for tokens in self._typical_tokens(axis, head):
+            places += tokens[ranks[(ranks >= 0) & (ranks < len(tokens))]].tolist()
+            ranks -= len(tokens)
+        return np.array(places)
+
+    def _typical_tokens(self, axis: str, head: Head) -> Iterator[np.ndarray]:
+        """Yield the tokens of a typical segment, if there are segments, block by block."""
         if self.segments is not None:
             entry, _ = head
-            members = np.flatnonzero(self.segments.of_tokens(axis, entry) == self.segments.typical(entry))
-            if len(members):
-                return members
-        return range(runs[0, 0], runs[-1, 1])
+            ids = self.segments.of_tokens(axis, entry)
+            typical = self.segments.typical(entry)
+            for some in each_advancing(len(ids), self.resources):
+                yield some.start + np.flatnonzero(ids[some.slice] == typical)
+
+    def _spread_among(self, shown: Vector, places: np.ndarray) -> np.ndarray:
+        """Move each of the ascending ``places`` to the first ``shown`` token up to the next place.
+
+        Places without such a token are dropped. If that would drop all, they are returned unchanged.
+        """
+        end = len(shown)
+        lasts = np.append(places[1:], end - 1)
+        moved = np.full(len(places), end)
+        for some in each_advancing(end, self.resources):
+            is_waiting = (moved == end) & (places < some.stop) & (lasts >= some.start)
+            if is_waiting.any():
+                tokens = np.append(some.start + np.flatnonzero(shown[some.slice]), end)
+                moved[is_waiting] = tokens[tokens.searchsorted(places[is_waiting])]
+        return moved[moved <= lasts] if (moved <= lasts).any() else places
 
     def _squares(self, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
         squares = np.empty((len(queries), len(keys)))
@@ -231,16 +256,6 @@ def neighbour_square(keys: Side, rank: int) -> float:
 def _median(numbers: np.ndarray) -> float:
     finite = np.sort(numbers[np.isfinite(numbers)])
     return float(finite[len(finite) // 2]) if len(finite) else 0.0
-
-
-def _spread_among(shown: np.ndarray, places: np.ndarray) -> np.ndarray:
-    """Move each of the ascending ``places`` to the first ``shown`` token up to the next place.
-
-    Places without such a token are dropped. If that would drop all, they are returned unchanged.
-    """
-    stops = np.append(places[1:], len(shown))
-    moved = np.array([start + shown[start : stop + 1].argmax() for start, stop in zip(places, stops, strict=True)])
-    return moved[shown[moved]] if shown[moved].any() else places
 
 
 def _points_at(side: Side, head: Head, places: np.ndarray) -> np.ndarray:

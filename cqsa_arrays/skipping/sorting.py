@@ -196,7 +196,7 @@ class Sorting:
         for name, (read, dtype) in readers.items():
             array = allocate((batch, heads, 1, self.keys.tokens), dtype)
             for entry, head in self.queries.heads:
-                vector = read((entry, head))
+                vector = read((entry, head))[:]
                 places = order[entry, head * order.shape[1] // heads]
                 for some in self.resources.slices(len(places), 8):
                     array[entry, head, 0, some.slice] = vector[places[some.slice]]

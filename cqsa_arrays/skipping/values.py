@@ -129,4 +129,5 @@ class Values:
                     sizes = _Sizes.of(block[head, some.slice][chosen])
                     totals[head] = totals[head].merged(sizes)
             del block  # before the next is read
+            self.resources.advance(0)
         return totals

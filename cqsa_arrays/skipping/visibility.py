@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -20,11 +20,15 @@ from ..scoring.masking.visible import resolved
 from ..scoring.ranges import Range
 from ..storage import HostSource, TokenSource, unconverted
 from ..storage.sources.inputs import Inputs
+from .arrays import Vector
 from .errors import NoSkipping
-from .reading import Head, read_block
+from .pieces import PIECE_TOKENS, Pieces, piece_tokens, vector_of
+from .reading import Head
 
 # Conditions are computed on this many tokens at once, in 64-bit integers.
 CONDITION_TOKENS = 1 << 13
+# Reading a piece of a mask or bias takes at most this much for each element: three copies in float64.
+READING_BYTES = 24
 _FIRST = Range(0, 1)
 
 
@@ -38,16 +42,17 @@ class VisibleExtent(NamedTuple):
 class Shown(NamedTuple):
     """The tokens of a head that occur in visible pairs: those in the sorted ``runs`` (n, 2) whose ``flags`` are set.
 
-    Without flags, all tokens of the runs are shown.
+    Without flags, all tokens of the runs are shown. Keep it during a loop, because its flags keep decoded chunks.
     """
 
     runs: np.ndarray
-    flags: np.ndarray | None
+    flags: Vector | None
 
     def within(self, tokens: Range) -> np.ndarray:
         """Return which of the ``tokens`` are shown."""
         # Hidden and shown stretches alternate between the edges, beginning with a hidden one.
-        edges = self.runs.ravel().clip(tokens.start, tokens.stop)
+        runs = self.runs[self.runs[:, 1].searchsorted(tokens.start) : self.runs[:, 0].searchsorted(tokens.stop)]
+        edges = runs.ravel().clip(tokens.start, tokens.stop)
         lengths = np.diff(edges, prepend=tokens.start, append=tokens.stop)
         shown = np.repeat(np.arange(len(lengths)) % 2 == 1, lengths)
         return shown if self.flags is None else shown & self.flags[tokens.slice]
@@ -151,7 +156,7 @@ class Visibility:
 
     @property
     def size_bytes(self) -> int:
-        """The memory in which the weights and flags of one head are made."""
+        """The memory in which the weights and flags of one head are made as whole arrays."""
         flag_bytes = 3 + len(self.arrays)
         total_bytes = 0
         if self.has_weights:
@@ -159,6 +164,11 @@ class Visibility:
         if self.query_conditions:
             total_bytes += flag_bytes * self.lengths["query"]
         return total_bytes
+
+    def streaming_bytes(self, readers: int) -> int:
+        """Return the memory of the pieces that this many ``readers`` keep, each of one head in one thread."""
+        sources = self.arrays if self.bias is None else (*self.arrays, self.bias)
+        return sum(piece_tokens(source) * (readers * source.dtype.itemsize + READING_BYTES) for source in sources)
 
     def differs_by(self, axis: str) -> bool:
         """Whether the visible keys or their weights may differ along ``axis``, which is "batch" or "head"."""
@@ -171,68 +181,63 @@ class Visibility:
         """Return the caller's mask with these narrower ``intervals``."""
         return Condition(self.mask.node, intervals) if isinstance(self.mask, Condition) else intervals
 
-    def key_bias(self, head: Head) -> np.ndarray:
-        """Return the bias of each key. It may be a view of the caller's array."""
+    def key_bias(self, head: Head) -> Vector:
+        """Return the bias of each key. Its slices may be views of the caller's array."""
         assert self.bias is not None
-        return _vector(self.bias, head, "key", self.lengths["key"], self.dtype)
+        return vector_of(self.bias, head, "key", self.lengths["key"], self.dtype)
 
     def key_weights(self, head: Head) -> np.ndarray | None:
         """Return the bias of each key, and -inf if a condition hides it. None stands for zeros."""
         if not self.has_weights:
             return None
-        weights = np.zeros(self.lengths["key"], self.dtype) if self.bias is None else self.key_bias(head).copy()
+        weights = np.zeros(self.lengths["key"], self.dtype) if self.bias is None else self.key_bias(head)[:].copy()
         if self.key_conditions:
-            weights[~self._fulfils(self.key_conditions, head, "key")] = -np.inf
+            weights[~self._flags(self.key_conditions, head, "key")[:]] = -np.inf
         return weights
 
     def shown_keys(self, head: Head) -> Shown:
         """Return the keys that some row may see. A bias of -inf hides its key."""
-        weights = self.key_weights(head)
-        return Shown(self.extent(self.intervals.of(*head)).keys, None if weights is None else weights != -np.inf)
+        bias = None if self.bias is None else self.key_bias(head)
+        flags = self._flags(self.key_conditions, head, "key", bias) if self.has_weights else None
+        return Shown(self.extent(self.intervals.of(*head)).keys, flags)
 
     def shown_to_any(self, heads: Sequence[Head]) -> Shown:
         """Return at least the keys that any of the ``heads`` sees."""
-        runs, flags = self.shown_keys(heads[0])
-        if not self.differs_by("head"):
-            return Shown(runs, flags)
-        for head in heads[1:]:
-            more = self.shown_keys(head)
-            runs = tables.bridged(np.sort(np.concatenate([runs, more.runs]), axis=0), 0)
-            if flags is not None and more.flags is not None:
-                flags |= more.flags
-        return Shown(runs, flags)
+        if len(heads) == 1 or not self.differs_by("head"):
+            return self.shown_keys(heads[0])
+        of_heads = [self.shown_keys(head) for head in heads]
+        runs = tables.bridged(np.sort(np.concatenate([shown.runs for shown in of_heads]), axis=0), 0)
+        vectors = [shown.flags for shown in of_heads if shown.flags is not None]
+        flags = Pieces(self.lengths["key"], "bool", lambda keys: np.any([one[keys.slice] for one in vectors], axis=0))
+        return Shown(runs, flags if vectors else None)
 
     def shown_queries(self, head: Head) -> Shown:
         """Return the queries that may see a key."""
-        flags = self._fulfils(self.query_conditions, head, "query") if self.query_conditions else None
+        flags = self._flags(self.query_conditions, head, "query") if self.query_conditions else None
         return Shown(self.extent(self.intervals.of(*head)).rows, flags)
 
-    def visible_keys(self, head: Head) -> np.ndarray:
+    def visible_keys(self, head: Head) -> Vector:
         """Return the ``shown_keys`` as a flag for each."""
-        return self.shown_keys(head).within(Range(0, self.lengths["key"]))
+        return Pieces(self.lengths["key"], "bool", self.shown_keys(head).within)
 
-    def _fulfils(self, conditions: Iterable[Node], head: Head, axis: str) -> np.ndarray:
-        """Return for each token of ``axis``, "query" or "key", whether it fulfils all ``conditions``."""
-        shown = np.ones(self.lengths[axis], bool)
-        for condition in conditions:
-            shown &= self._holds(condition, head, axis)
-        return shown
-
-    def _holds(self, condition: Node, head: Head, axis: str) -> np.ndarray:
-        """Return for each token of ``axis`` whether a ``condition`` holds, which does not depend on the other axis."""
+    def _flags(self, conditions: Sequence[Node], head: Head, axis: str, bias: Vector | None = None) -> Vector:
+        """Return for each token of ``axis`` whether it fulfils all ``conditions``, and its ``bias`` is not -inf."""
         length = self.lengths[axis]
-        node = substituted(condition, {"batch": float(head[0]), "head": float(head[1])})
-        numbers = [number for _, number in nodes_of(node, "array")]
-        vectors = {number: _vector(self.arrays[number], head, axis, length, "bool") for number in numbers}
+        nodes = [substituted(condition, {"batch": float(head[0]), "head": float(head[1])}) for condition in conditions]
+        numbers = {number for node in nodes for _, number in nodes_of(node, "array")}
+        vectors = {number: vector_of(self.arrays[number], head, axis, length, "bool") for number in numbers}
 
-        holds = np.empty(length, bool)
-        for some in Range(0, length).split(CONDITION_TOKENS):
+        def evaluate(some: Range) -> np.ndarray:
             rows, keys = (_FIRST, some) if axis == "key" else (some, _FIRST)
-            tiles: list[np.ndarray | None] = [None] * len(self.arrays)  # None for arrays that the condition ignores
+            tiles: list[np.ndarray | None] = [None] * len(self.arrays)  # None for arrays that the conditions ignore
             for number, vector in vectors.items():
                 tiles[number] = vector[some.slice].reshape(len(rows), len(keys))
-            holds[some.slice] = values(node, rows, keys, tiles).ravel().astype(bool)
-        return holds
+            flags = np.ones(len(some), bool) if bias is None else bias[some.slice] != -np.inf
+            for node in nodes:
+                flags &= values(node, rows, keys, tiles).ravel().astype(bool)
+            return flags
+
+        return Pieces(length, "bool", evaluate, CONDITION_TOKENS if nodes else PIECE_TOKENS)
 
     def extent(self, intervals: Mask) -> VisibleExtent:
         """Return the rows and the keys that occur in the ``intervals`` of one head."""
@@ -283,16 +288,3 @@ def _axes_of(source: TokenSource) -> set[str]:
     stored = unconverted(source)
     strides = stored.array.strides if isinstance(stored, HostSource) else (1, 1, 1, 1)
     return {name for axis, name in ((2, "query"), (3, "key")) if source.shape[axis] > 1 and strides[axis]}
-
-
-def _vector(source: TokenSource, head: Head, axis: str, length: int, dtype: str) -> np.ndarray:
-    """Return the elements of one head along the only ``axis`` with which they vary."""
-    head = head[0] % source.shape[0], head[1] % source.shape[1]
-    stored = unconverted(source)
-    if axis == "key":
-        vector = read_block(source, head, _FIRST, dtype)[0]
-    elif isinstance(stored, HostSource):  # it may be broadcast to all keys
-        vector = stored.array[head][:, 0].astype(dtype)
-    else:
-        vector = read_block(source, head, Range(0, source.shape[2]), dtype)[:, 0]
-    return np.broadcast_to(vector, length)

@@ -97,7 +97,7 @@ class WindowPass(FirstPass):
     @property
     def _vector_bytes(self) -> int:
         unpadding_bytes = KEY_BYTES * self.keys.tokens if self.visibility.has_weights else 0
-        return super()._vector_bytes + unpadding_bytes
+        return self.visibility.size_bytes + unpadding_bytes
 
     def _pays(self, keys: _Keys, norms: np.ndarray) -> bool:
         """Whether the windows for these products of ``norms`` would save enough pairs."""
