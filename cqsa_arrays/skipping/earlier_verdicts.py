@@ -33,6 +33,7 @@ from .near_keys import Settings, was_sorted_by_segments
 from .near_masks import near_mask
 from .points import PointPass
 from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
+from .sorted_copies import Copier
 from .spatial_order import sort_in_space
 from .verdict import WINDOW, Verdict
 from .window import WindowPass, blocks_of
@@ -160,7 +161,7 @@ class _FirstPoints(PointPass):
         """Sort the points if the job did, search each head, and return the verdict with its checksum of version 1."""
         order = None
         if settings.sorts:
-            order = self._sorting.run([self._order_of(side) for side in self._sorting.sides], self.outputs)
+            order = Copier(self._sorting).run([self._order_of(side) for side in self._sorting.sides], self.outputs)
         runs = []
         checksum = 0
         for head in self.queries.heads:

@@ -36,6 +36,7 @@ from .sample import Sample
 from .search import PROBES
 from .search_room import RUN_BYTES, TRANSPOSED_RUN_BYTES, SearchRoom
 from .segments import ID_BYTES, Segments
+from .sorted_copies import Copier
 from .sorting import COMPARED_ID_BYTES, Sorting
 from .stored_order import is_in_spatial_order
 from .strips import is_strip_size
@@ -486,7 +487,7 @@ class PointPass(FirstPass):
         if not arrangements:
             return Arranged((), None)
         orders = [arrangement.order for arrangement in arrangements]
-        order = self._sorting.run(orders, self.outputs)
+        order = Copier(self._sorting).run(orders, self.outputs)
         if self._ordering.mask.has_windows:
             windows = np.array([self._ordering.mask.window(head) for head in self.queries.heads], np.int32)
             order = replace(order, hidden_windows=windows.reshape(*self.queries.points.shape[:2], 2))

@@ -20,6 +20,7 @@ from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.masking import patterns
 from cqsa_arrays.skipping import first_pass, order, points, sorting, window
 from cqsa_arrays.skipping.reading import Resources
+from cqsa_arrays.skipping.sorted_copies import Copier
 
 ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
 rng = np.random.default_rng(0)
@@ -183,13 +184,13 @@ def order_without_room(one, **new):
 
 
 def test_no_cache_keeps_the_sorted_inputs(verdicts, monkeypatch):
-    copies, sorted_copy = [], sorting.Sorting._sorted_copy
+    copies, sorted_copy = [], Copier._sorted_copy
 
     def watched(*arguments):
         copies.append(weakref.ref((copy := sorted_copy(*arguments)).base))
         return copy
 
-    monkeypatch.setattr(sorting.Sorting, "_sorted_copy", watched)
+    monkeypatch.setattr(Copier, "_sorted_copy", watched)
     cqsa.column_sums(X, OTHERS, score=NARROW)
     gc.collect()
     assert copies
