@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache
 from math import inf, prod
 from typing import Any, NamedTuple
@@ -13,6 +15,8 @@ from ..planner import Problem
 from ..planner.protocols import OnGpu, StateOutputs
 from ..planner.whole_plan import HasWholeKernel
 from ..scoring.masking.condition import windows_in
+from ..skipping.errors import NoSkipping
+from ..skipping.obstacles import outruns_gpu
 from ..storage import is_on_gpu
 from ..system import devices
 from ..system.devices import Gpu
@@ -22,6 +26,7 @@ from ..system.gpu_scope import USE_THE_CPU
 from ..system.units import format_seconds
 from . import arguments
 from .destinations import describe_result
+from .first_pass import first_pass_of, is_large
 from .out_arrays import dtype_of, given_arrays
 from .plans import plan_for
 from .request import Pass, Request, unfinished_job
@@ -82,7 +87,23 @@ def device_for(request: Request, first: Pass) -> Placement:
         pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
         if pairs * pair_flops < devices.MIN_GPU_FLOPS:
             return Placement("cpu", "the call is small", gpu_would_not_pay=True)
-    return _device_by_work(first)
+    placement = _device_by_work(first)
+    if placement.device == "auto" and _only_cpu_skips(first):
+        return Placement("cpu", "the host's budget is too small to skip distant keys on a GPU", gpu_would_not_pay=True)
+    return placement
+
+
+def _only_cpu_skips(first: Pass) -> bool:
+    """Whether a GPU lacks the host memory to skip well, while the CPU can sort through files and is then faster."""
+    gpu = devices.resolve_device("auto", None)
+    decides_for_others = first.request.state.is_earlier_pass or first.request.state.keeps_points  # they use no files
+    if gpu is None or decides_for_others or not (first.request.options.skip and is_large(replace(first, gpus=(gpu,)))):
+        return False
+    with suppress(NoSkipping):
+        on_cpu = first_pass_of(first)
+        if on_cpu.may_spill and not first_pass_of(replace(first, gpus=(gpu,))).has_ample_room():
+            return outruns_gpu(on_cpu)
+    return False
 
 
 def _device_by_work(first: Pass) -> Placement:

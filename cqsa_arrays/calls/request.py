@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
@@ -58,9 +58,11 @@ class Pending(HostSource):
 
 @dataclass(slots=True)
 class LongCall:
-    """The time that all passes of a call are expected to take, and whether one has warned that it cannot skip."""
+    """What the passes of a call, or the searches of a kernel matrix, share for their one warning about skipping."""
 
-    expected_s: float
+    expected_s: float | None = None  # of all passes without skipping; None if each goes by its own plan
+    later_bytes: int = 0  # at most the memory of the arrays that another pass holds
+    budget_share: float = 1.0  # the part of the host's budget that a pass gets
     has_warned: bool = False
 
 
@@ -74,6 +76,7 @@ class CallState:
     keeps_float32_results: bool = False  # only a large bias has made the arithmetic float64
     computes_differences: bool = False  # windows over sorted positions stay conditions, to fit a small budget
     expected_runs: int = 1  # how often the plan will run with new values; these runs share the cost of one first pass
+    keeps_points: bool = False  # the pass is checked for a kernel matrix, which cannot sort through files
     long_call: LongCall | None = None  # shared by the passes of a call that may skip
     # The bytes of the host's budget that the results of earlier passes take.
     earlier_bytes: int = 0
@@ -271,6 +274,7 @@ class Pass:
     cpu_may_take_over: bool = False
     # Set by ``skipping``, if the pairs that matter depend on the values. It keeps them from being measured twice.
     values: Values | None = None
+    advance: Callable[[float], None] | None = None  # set by ``skipping``, for the ``Resources`` of the first pass
 
     @property
     def gpu(self) -> Gpu | None:

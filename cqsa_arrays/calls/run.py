@@ -379,11 +379,11 @@ def compute(
         watch = watch or ChangeWatch(stack)
         watch.add(job.inputs)
         copy_lazy_grids(job)
-        job = stack.enter_context(skipping(job))
-        make_ready(job.plan)
         scratch = job.plan.budget.scratch
         if scratch is not None:
             remove_abandoned(scratch)
+        job = stack.enter_context(skipping(job))
+        make_ready(job.plan)
         if disk_targets(job.request.out):
             return _compute_targets(job, watch, note)
         if job.plan.problem.result.place == "file":

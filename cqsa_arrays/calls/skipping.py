@@ -9,35 +9,46 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 
 from ..durable.records.folder import JobFolder
 from ..durable.records.job_record import JobRecord
 from ..durable.records.near_key_files import begins_afresh
+from ..engine.progress import ShareBar
 from ..planner import Plan
 from ..planner.protocols import Scored
 from ..skipping.earlier_verdicts import pass_for
 from ..skipping.errors import NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance
 from ..skipping.points import PointPass
+from ..skipping.scratch import ScratchFile
 from ..skipping.verdict import SORTED, Verdict
+from ..storage import Check, never_stop
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
 from ..system.gpu_scope import USE_THE_CPU
-from . import arguments
+from ..system.workers import raise_if_dropped
+from . import arguments, first_pass
 from .disk_space import limit_caches
-from .first_pass import first_pass_of, is_large
+from .first_pass import is_large
 from .netcdf_caches import fit_netcdf_caches
 from .origins import output_tables
 from .prepare import plan_problem, wait_for_inputs
-from .request import Job, Pass, unfinished_job
-from .skipping_warning import warn_of_most_pairs
+from .request import Job, Pass, is_new, unfinished_job
+from .skipping_warning import warn_of_large_leaves, warn_of_most_pairs
 
 logger = logging.getLogger("cqsa_arrays")
 # A call that skips may still get a warning, if it computes more than this share of its pairs.
 MOST_PAIRS = 0.5
+SHORT_PASS_S = 1.0  # a shorter first pass shows no bar, whatever the ``progress`` of its call
+
+
+def first_pass_of(checked: Pass) -> FirstPass:
+    """Return the first pass, which reports to the progress of its job. Raises NoSkipping."""
+    first = first_pass.first_pass_of(checked)
+    return first if checked.advance is None else replace(first, advance=checked.advance)
 
 
 def possible_first_pass(checked: Pass) -> FirstPass | None:
@@ -86,7 +97,7 @@ def plan_with_skipping_note(job: Job) -> Plan:
 
 
 @contextmanager
-def skipping(job: Job) -> Iterator[Job]:
+def skipping(job: Job, check: Check = never_stop) -> Iterator[Job]:
     """Yield the job without the pairs that cannot matter, if that pays. An unfinished job continues as it began."""
     if not (falls_with_distance(job.attention) and (job.request.options.durable or is_large(job))):
         yield job
@@ -95,16 +106,26 @@ def skipping(job: Job) -> Iterator[Job]:
     if record is not None and begins_afresh(_folder(job), record):
         job = _replacing(job, record)
         record = None
+    bar = ShareBar("first pass", job.request.options.progress, began=job.began, stays=False, min_delay_s=SHORT_PASS_S)
+
+    def advance(share: float) -> None:  # the order keeps it, to restore the outputs
+        raise_if_dropped()  # Ctrl-C has reached the thread that waits for this one
+        check()
+        bar.advance(share)
+
+    job = replace(job, advance=advance)
     decided = job
     try:
         if record is None and is_large(job) and not _output_exists(job):
-            decided = _run_first_pass(job)
+            decided = _run_first_pass(job, bar)
             record = _unfinished_record(job)  # another process may have begun the job meanwhile
         if record is not None and not (_agrees(decided, record) or begins_afresh(_folder(job), record)):
             decided = job  # frees the sorted inputs
             decided = _as_recorded(job, record)
+        bar.close()
         yield decided
     finally:
+        bar.close()
         if job.attention.bias is None:
             clear_plan_caches()
 
@@ -151,7 +172,7 @@ def _output_exists(job: Job) -> bool:
     return isinstance(out, str) and not job.request.options.overwrite and is_taken(out)
 
 
-def _run_first_pass(job: Job) -> Job:
+def _run_first_pass(job: Job, bar: ShareBar) -> Job:
     """Return the job with a plan that skips pairs, or else with the reason why it computes every pair."""
     verdict: Verdict | None
     try:
@@ -161,7 +182,8 @@ def _run_first_pass(job: Job) -> Job:
         if job.request.options.progress:
             logger.info("reading the inputs once, to find the pairs that cannot matter")
         _reserve_space(job, first)
-        verdict = first.run()
+        with closing(bar):  # before any warning
+            verdict = first.run()
         decided = _plan_with_verdict(job, first, verdict)
     except NoSkipping as error:
         logger.debug("every pair is computed: %s", error)
@@ -172,6 +194,7 @@ def _run_first_pass(job: Job) -> Job:
     else:
         if first.live_share(verdict) > MOST_PAIRS:
             warn_of_most_pairs(job, NoSkipping("a first pass has left most pairs"))
+        warn_of_large_leaves(decided, first, verdict)
         return decided
     verdict = None
     warn_of_most_pairs(job, reason)
@@ -224,8 +247,20 @@ def _reserve_space(job: Job, first: FirstPass) -> Job:
     """Keep the inputs' caches out of the disk space and RAM of ``first``. The returned plan counts the disk space."""
     job = replace(job, plan=replace(job.plan, skipping_disk_bytes=_disk_bytes(job, first)))
     limit_caches(job)
+    if job.plan.problem.skipping is None:  # the points are still to be sorted
+        _require_scratch_space(job, first)
     fit_netcdf_caches(job.inputs, job.plan, first.unused_bytes)
     return job
+
+
+def _require_scratch_space(job: Job, first: FirstPass) -> None:
+    """Raise StorageError if the scratch files of ``first`` cannot fit."""
+    options = job.request.options
+    # Another process may restore the order of a job's outputs, and a restart first frees the files of the old job.
+    restores = not options.durable or (is_new(job.request) and options.lanes == 1 and not options.restart)
+    needed_bytes = first.scratch_bytes({output.name: output.size_bytes for output in job.outputs if restores})
+    if needed_bytes:
+        ScratchFile(first.scratch).require_space(needed_bytes)
 
 
 def with_verdict(job: Job, verdict: Verdict) -> Job:

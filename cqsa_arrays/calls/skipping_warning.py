@@ -1,17 +1,18 @@
-"""Warn before a long call computes most of its pairs, if the user can change the cause."""
+"""Warn before a long call computes far more pairs than it needs, if the user can change the cause."""
 
 from __future__ import annotations
 
 import logging
+import math
 from dataclasses import replace
 
-from ..planner import Plan
 from ..scoring.masking.condition import intervals_of
 from ..scoring.ranges import Range
 from ..skipping.errors import NoRoomToSkip, NoSkipping
-from ..skipping.first_pass import falls_with_distance, pair_flops
+from ..skipping.first_pass import FirstPass, falls_with_distance, pair_flops
 from ..skipping.obstacles import lacking_bytes, obstacles_of
-from ..system.arithmetic import ceil_div
+from ..skipping.ordering import HELD_SHARE
+from ..skipping.verdict import Verdict
 from ..system.units import format_seconds
 from ..system.wording import Choice
 from .first_pass import first_pass_at_best, first_pass_of, is_large
@@ -20,6 +21,7 @@ from .request import Job, LongCall, Pass
 logger = logging.getLogger("cqsa_arrays")
 # Shorter calls get no warning.
 LONG_CALL_S = 10.0
+COARSE_DOUBLINGS = 2  # so do calls whose leaves have doubled less often
 # No plan for the CPU expects fewer operations than this in a second, even with a costly formula.
 MIN_FLOPS_PER_S = 1e10
 
@@ -39,20 +41,33 @@ def as_one_call(jobs: list[Job]) -> list[Job]:
     """Return the jobs of the passes of a call, so that they share their estimate and one warning."""
     if len(jobs) == 1 or not falls_with_distance(jobs[0].attention):
         return jobs
-    call = LongCall(sum(job.plan.expected_s for job in jobs))
+    array_bytes = sum(math.prod(source.shape) * source.dtype.itemsize for source in jobs[-1].inputs.named.values())
+    array_bytes += sum(output.size_bytes for job in jobs for output in job.outputs)
+    call = LongCall(sum(job.plan.expected_s for job in jobs), array_bytes)
     return [replace(job, request=job.request.with_state(long_call=call)) for job in jobs]
 
 
 def warn_of_most_pairs(job: Job, reason: NoSkipping) -> None:
     """Warn if a ``job`` that computes most of its pairs for this ``reason`` is long, and need not be."""
-    call = job.request.state.long_call or LongCall(job.plan.expected_s)
-    if call.has_warned or call.expected_s <= LONG_CALL_S or not job.request.options.skip:
+    call = job.request.state.long_call or LongCall()
+    expected_s = call.expected_s or job.plan.expected_s
+    if call.has_warned or expected_s <= LONG_CALL_S or not job.request.options.skip:
         return
     causes = _causes(job, reason)
     if causes:
         call.has_warned = True
-        duration = format_seconds(call.expected_s)
+        duration = format_seconds(expected_s)
         logger.warning("this call computes most of its pairs, in about %s, but could skip them: %s", duration, causes)
+
+
+def warn_of_large_leaves(job: Job, first: FirstPass, verdict: Verdict) -> None:
+    """Warn if a ``job`` that is planned with the ``verdict`` is long, and a larger budget would save many pairs."""
+    call = job.request.state.long_call or LongCall()
+    if call.has_warned or verdict.leaf_doublings < COARSE_DOUBLINGS or job.plan.expected_s <= LONG_CALL_S:
+        return
+    call.has_warned = True
+    text = "this call takes about %s, because the budget is too small for a precise search of the near keys. %s"
+    logger.warning(text, format_seconds(job.plan.expected_s), _budget_remedy(job, first, verdict))
 
 
 def _causes(job: Job, reason: NoSkipping) -> str:
@@ -71,16 +86,19 @@ def _causes(job: Job, reason: NoSkipping) -> str:
     for cause in obstacles_of(first, reason, job.values or first.values()):
         remedy = cause.remedy
         if isinstance(cause, NoRoomToSkip):
-            remedy = f"A larger budget would do, such as {_budget_with(job.plan, lacking_bytes(first))}"
+            remedy = _budget_remedy(job, first)
         sentences.append(f"{cause}. {remedy}")
     return ". Also, ".join(sentences)
 
 
-def _budget_with(plan: Plan, more_bytes: int) -> Choice:
-    """Return the setting for a budget of the host that is larger by ``more_bytes``."""
-    budget = plan.budget
-    size = f"{ceil_div((budget.host_bytes or budget.memory_bytes) + more_bytes, 1 << 20)}MiB"
+def _budget_remedy(job: Job, first: FirstPass, coarse: Verdict | None = None) -> str:
+    """Name a budget of the host in which all passes of the call have room; see ``lacking_bytes``."""
+    call = job.request.state.long_call or LongCall()
+    if call.later_bytes:  # another pass may transpose the mask
+        first = replace(first, keys_are_rows=True, may_spill=False)
+    more_bytes = (lacking_bytes(first, coarse) + call.later_bytes / HELD_SHARE) / call.budget_share
+    budget = job.plan.budget
+    size = f"{math.ceil(((budget.host_bytes or budget.memory_bytes) + more_bytes) / (1 << 20))}MiB"
     is_of_host = isinstance(budget.origin, Choice) and budget.origin.name == "host_memory"
-    if plan.device != "cpu" or is_of_host:
-        return Choice("host_memory", size, rare=True)
-    return Choice("memory", size)
+    choice = Choice("host_memory", size, rare=True) if job.gpus or is_of_host else Choice("memory", size)
+    return f"A larger budget would do, such as {choice}"

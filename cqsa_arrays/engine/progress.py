@@ -210,14 +210,18 @@ class ProgressBar:
 
 
 class ShareBar:
-    """Like ``ProgressBar``, for work without a unit and for one thread. ``shown`` is the ``progress`` of its call.
+    """Like ``ProgressBar``, for work without a unit. ``shown`` is the ``progress`` of its call.
 
     The call ``began`` at that ``time.monotonic()``, by default now. Unless the bar ``stays``, it is erased at the end.
+    It does not appear within ``min_delay_s``, nor after ``close``. Any thread may ``advance`` it.
     """
 
     STEPS = 10_000
 
-    def __init__(self, what: str, shown: bool | None, *, began: float | None = None, stays: bool = True) -> None:
+    def __init__(
+        self, what: str, shown: bool | None, *, began: float | None = None, stays: bool = True, min_delay_s: float = 0
+    ) -> None:
+        self._lock = threading.Lock()
         self._share = 0.0
         self._lines = ProgressLines(what, total=1, done=0, rate_unit="")
         self._bar: Any = None
@@ -227,7 +231,7 @@ class ShareBar:
                 total=self.STEPS,
                 desc=what,
                 leave=stays,
-                delay=delay_s,
+                delay=max(delay_s, min_delay_s),
                 bar_format="{l_bar}{bar}| [{elapsed}<{remaining}]",
             )
 
@@ -237,18 +241,20 @@ class ShareBar:
 
     def advance(self, share: float) -> None:
         """Add ``share`` to what is done."""
-        if share <= 0 or self._bar is None:
-            return
-        self._share += share
-        if self._bar.disable:
-            self._lines.advance(share)
-        else:
-            done_steps = round(min(1, self._share) * self.STEPS)
-            self._bar.update(done_steps - self._bar.n)
+        with self._lock:
+            share = min(share, 1 - self._share)
+            if share <= 0 or self._bar is None:
+                return
+            self._share += share
+            if self._bar.disable:
+                self._lines.advance(share)
+            else:
+                self._bar.update(round(self._share * self.STEPS) - self._bar.n)
 
     def close(self) -> None:
         if self._bar is not None:
             self._bar.close()
+            self._bar = None
 
 
 class ProgressLines:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -16,6 +16,7 @@ from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.scores.score import Distance, DotProduct, Score
 from ..system.caches import lazy_attribute
 from ..system.units import format_bytes
+from ..system.workers import raise_if_dropped
 from .boxes import MAX_NODES
 from .errors import NoRoomToSkip, NoSkipping
 from .reading import Head, Resources, Side
@@ -117,6 +118,7 @@ class FirstPass(ABC):
     spread_bits: np.ndarray | None = None
     by_segments: bool | None = None  # whether the job whose verdict it repeats has sorted its points by segments
     may_spill: bool = False  # whether the kernel can compute in strips, so that sorted points may lie in files
+    advance: Callable[[float], None] = lambda share: raise_if_dropped()  # see ``Resources``
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
@@ -205,6 +207,10 @@ class FirstPass(ABC):
         """Return about how much disk space skipping takes besides the outputs, which have these sizes."""
         return 0
 
+    def scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
+        """Return a lower bound on the peak size of the files in ``scratch``, if it restores outputs of these sizes."""
+        return 0
+
     @abstractmethod
     def _decide(self) -> Verdict:
         """Read the inputs, and return the pairs that may matter."""
@@ -254,7 +260,8 @@ class FirstPass(ABC):
     def resources(self) -> Resources:
         widest_bytes = max(self.queries.widest_bytes, self.keys.widest_bytes)
         min_slice_bytes = max(MAX_NODES * self.keys.point_bytes, widest_bytes)
-        return Resources.within(int(self.room_bytes * RESERVED_SHARE), self.threads, min_slice_bytes)
+        resources = Resources.within(int(self.room_bytes * RESERVED_SHARE), self.threads, min_slice_bytes)
+        return replace(resources, advance=self.advance)
 
     @property
     def unused_bytes(self) -> int:

@@ -8,9 +8,12 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from .errors import NoRoomToSkip, NoSkipping
-from .first_pass import SAMPLE_POINTS, FirstPass
+from .first_pass import GPU_SPEEDS, SAMPLE_POINTS, FirstPass
+from .near_keys import Settings
+from .points import PointPass, _run_count
 from .reading import Side, read_block
 from .values import Values
+from .verdict import Verdict
 from .window import WindowPass
 
 # The values are a cause if they widen the gap by this factor.
@@ -19,6 +22,9 @@ MIN_GAP_RATIO = 1.25
 MAX_NAN_SHARE = 0.1
 BUDGET_STEP = 1.25
 MAX_ROOM_BYTES = 1 << 50
+# Halving the leaves doubles their number, and each may have this many times the runs, as the tree's cells shrink too.
+RUNS_GROWTH = 1.6
+MAX_RUNS_GROWTH = 6
 
 
 def obstacles_of(first: FirstPass, reason: NoSkipping, values: Values | None) -> list[NoSkipping]:
@@ -89,14 +95,34 @@ def _in_values(first: FirstPass, values: Values) -> NoSkipping | None:
     return NoSkipping(f"the magnitudes in a column of v differ by a factor of 2^{spread_bits:.0f}", remedy)
 
 
-def lacking_bytes(first: FirstPass) -> int:
-    """Return by how much the budget should grow for a pass that has lacked room."""
+def lacking_bytes(first: FirstPass, coarse: Verdict | None = None) -> int:
+    """Return by how much the budget should grow for a pass that has lacked room, or has found a ``coarse`` verdict."""
     unknown_bytes = first.bytes_for_unknown_segments
     if unknown_bytes:  # finding them would exceed the present budget
         first = replace(first, by_segments=False)
     room_bytes = max(first.room_bytes, 1 << 20)
     while room_bytes < MAX_ROOM_BYTES:
         room_bytes = int(room_bytes * BUDGET_STEP)
-        if replace(first, room_bytes=room_bytes).has_ample_room():
+        larger = replace(first, room_bytes=room_bytes)
+        if larger.has_ample_room() and (coarse is None or _keeps_leaves(larger, coarse)):
             break
     return room_bytes - first.room_bytes + unknown_bytes
+
+
+def _keeps_leaves(first: FirstPass, coarse: Verdict) -> bool:
+    """Whether the pass has room for its runs without doubling its leaves, judging by those of a ``coarse`` verdict."""
+    assert isinstance(first, PointPass)
+    assert coarse.findings is not None
+    growth = 2**coarse.leaf_doublings * min(RUNS_GROWTH**coarse.leaf_doublings, MAX_RUNS_GROWTH)
+    settings = Settings(first._ordering.sorts, first._first_leaf, probes=False)
+    return first._max_runs(settings) >= growth * _run_count(coarse.findings.runs)
+
+
+def outruns_gpu(first: FirstPass) -> bool:
+    """Whether a sample says that skipping on the CPU is faster than all pairs on a GPU. May raise NoSkipping."""
+    if not (isinstance(first, PointPass) and first.has_ample_room()):
+        return False
+    first = first.with_equal_values
+    first.check_order_and_bounds()
+    near_share = 1 - first._sample((0, 0)).far_share_at_best((0, 0))
+    return near_share * GPU_SPEEDS[type(first.attention.score)] < 1

@@ -315,7 +315,7 @@ class PointPass(FirstPass):
             if runs is not None:
                 verdict = self._verdict(arranged, settings, runs)
                 if verdict is not None:
-                    return verdict
+                    return replace(verdict, leaf_doublings=(settings.leaf // self._first_leaf).bit_length() - 1)
             settings = settings._replace(leaf=2 * settings.leaf)
         raise NoRoomToSkip("the list of the near keys does not fit the budget")
 

@@ -79,6 +79,7 @@ class Resources:
 
         def run(numbered_item: tuple[int, T]) -> None:
             number, item = numbered_item
+            self.advance(0)
             with np.errstate(all="ignore"):
                 results[number] = work(item)
 

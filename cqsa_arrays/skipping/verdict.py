@@ -84,6 +84,7 @@ class Verdict:
     findings: Findings | None = field(default=None, compare=False)
     points_checksum: int = 0
     version: int = VERSION
+    leaf_doublings: int = field(default=0, compare=False)  # how often a search has doubled its leaves to fit
 
     def applied_to(self, asked: Attention) -> Attention:
         """Return what the kernels compute in place of the attention that the caller has ``asked`` for."""

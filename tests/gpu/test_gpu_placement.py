@@ -6,6 +6,7 @@ import queue
 import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from unittest.mock import Mock
 
@@ -273,3 +274,47 @@ def test_verify_accepts_a_result_of_the_gpu_that_was_converted_to_float32(monkey
     inputs = queries, queries[:40].copy(), queries[:40].copy()
     assert (cqsa.plan(*inputs).device, cqsa.plan(*inputs, dtype="float32").device) == ("cuda:0", "cpu")
     assert cqsa.verify(cqsa.attention(*inputs).astype("float32"), *inputs).verdict == "passed"
+
+
+@pytest.fixture
+def scattered(monkeypatch):
+    """Points for which 64 MiB are too little to skip on a GPU. The CPU's pass is as if it sorted through files."""
+    first_pass_of = placement.first_pass_of
+
+    def spilling(checked):
+        first = first_pass_of(checked)
+        return first if checked.gpus else replace(first, may_spill=True, room_bytes=1 << 40)
+
+    monkeypatch.setattr(placement, "first_pass_of", spilling)
+    return np.random.default_rng(0).random((4_000_000, 3), "float32")
+
+
+@pytest.mark.parametrize(
+    ("count", "width", "options", "device"),
+    [
+        (4_000_000, 0.001, {}, "cpu"),
+        (4_000_000, 0.001, {"host_memory": "1GiB"}, "cuda:0"),
+        (4_000_000, 0.001, {"skip": False}, "cuda:0"),
+        (4_000_000, 0.03, {}, "cuda:0"),  # the CPU would skip most pairs, but not enough
+        (4_000_000, 1.0, {}, "cuda:0"),
+        (1_500_000, 0.001, {"host_memory": "48MiB"}, "cuda:0"),  # all pairs take less time than a first pass
+    ],
+)
+def test_points_stay_on_the_cpu_if_only_it_has_room_to_skip(scattered, count, width, options, device):
+    x = scattered[:count]
+    options = cqsa.Options(**{"host_memory": "64MiB"} | options)
+    [plan] = cqsa.log_sum_exp.plan(x, x, score=cqsa.gaussian(width), options=options)
+    assert plan.device.partition(",")[0] == device
+    assert ("too small to skip" in plan.device_reason) == (device == "cpu")
+
+
+def test_operations_that_cannot_sort_through_files_keep_the_gpu(scattered, monkeypatch, tmp_path):
+    x = scattered
+    keywords = {"score": cqsa.gaussian(0.001), "options": cqsa.Options(host_memory="64MiB")}
+    plans = cqsa.attention_backward.plan(x, x, x, x, out=tmp_path / "out.h5", **keywords)
+    assert {plan.device for plan in plans} == {"cuda:0"}
+
+    products = Mock()
+    monkeypatch.setattr("cqsa_arrays.operations.kernel_matrix.api.Products", products)
+    cqsa.kernel_matrix(x, **keywords)
+    assert products.call_args.args[0].gpus

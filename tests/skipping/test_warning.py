@@ -2,6 +2,7 @@
 
 import logging
 import re
+from functools import partial
 
 import numpy as np
 import pytest
@@ -169,3 +170,76 @@ def test_a_kernel_that_is_wide_for_the_visible_keys_gets_no_warning(causes_of):
     is_shown = X[:, :1] < 0.2
     k = np.where(is_shown, X / 1000, X)
     assert not causes_of(cqsa.log_sum_exp, X / 1000, k, score=NARROW, mask=is_shown[:, 0])
+
+
+@pytest.fixture
+def doublings(monkeypatch):
+    """Every call is long. The list gets the doublings of the leaves in each first pass."""
+    counts = []
+    search = points.PointPass._search
+
+    def counted(self, settings):
+        verdict = search(self, settings)
+        counts.append(verdict.leaf_doublings)
+        return verdict
+
+    monkeypatch.setattr(points.PointPass, "_search", counted)
+    monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 0)
+    return counts
+
+
+def products(x, **keywords):
+    matrix = cqsa.kernel_matrix(x, x[::-1], **keywords)
+    v = np.ones(len(x), "f")
+    return matrix @ v, matrix @ v, matrix.T @ v
+
+
+COARSE_CALLS = {
+    "top_k": lambda x, score, **keywords: cqsa.top_k(x, x, 2, **keywords, score=score),
+    "radii": lambda x, score, **keywords: cqsa.log_sum_exp(x, x, score=with_radii(len(x)), **keywords),
+    "gradients": lambda x, **keywords: cqsa.attention_backward(x, x, x, x, **keywords),
+    "kernel matrix": products,
+}
+
+
+def with_radii(count):
+    radii = cqsa.table(np.random.default_rng(0).uniform(0.002, 0.003, count))
+    return lambda squared_distance, key: -squared_distance / radii[key] ** 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "width", "memory"),
+    [("top_k", 0.002, 14), ("radii", 0, 18), ("gradients", 0.006, 19), ("kernel matrix", 0.002, 36)],
+)
+def test_doubled_leaves_get_one_warning_with_a_budget_that_ends_the_doubling(doublings, caplog, name, width, memory):
+    x = np.random.default_rng(1).random((200_000, 3), "f")
+    score = cqsa.gaussian(width) if width else None
+    call = partial(COARSE_CALLS[name], x, score=score, device="cpu", options=cqsa.Options(threads=1))
+    call(memory=memory << 20)
+    assert max(doublings) >= 2
+    [larger] = re.findall(r"precise search.*memory='(\d+MiB)'", caplog.text)
+
+    caplog.clear()
+    doublings.clear()
+    call(memory=larger)
+    assert set(doublings) == {0}
+    assert "budget" not in caplog.text
+
+
+@pytest.mark.parametrize(("count", "is_long", "warns"), [(1, True, False), (2, True, True), (2, False, False)])
+def test_the_warning_needs_two_doublings_and_a_long_plan_with_them(
+    doublings, verdicts, monkeypatch, caplog, count, is_long, warns
+):
+    runs = points.PointPass._runs
+
+    def fitting(self, arranged, settings, max_runs):
+        return runs(self, arranged, settings, max_runs) if settings.leaf >= self._first_leaf << count else None
+
+    monkeypatch.setattr(points.PointPass, "_runs", fitting)
+    if not is_long:  # but it would be with all pairs
+        all_pairs_s = cqsa.top_k.plan(X, X, 2, score=NARROW, device="cpu")[0].expected_s
+        monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 0.9 * all_pairs_s)
+    cqsa.top_k(X, X, 2, score=NARROW, device="cpu")
+    assert doublings == [count]
+    assert ("precise search" in caplog.text) == warns

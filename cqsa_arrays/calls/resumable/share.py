@@ -81,13 +81,12 @@ def run_share(
     After an error, the job keeps its committed progress. It commits and raises JobStopped when ``stop`` asks for it, or
     when one of its signals arrives; see ``supervised``.
     """
+    if job.plan.budget.scratch is not None:
+        remove_abandoned(job.plan.budget.scratch)  # temporary folders of runs that were killed
     read_before = job.inputs.bytes_read
-    with supervised(job.request, job.began, stop) as stop, skipping(job) as job:
+    with supervised(job.request, job.began, stop) as stop, skipping(job, stop.check) as job:
         first_pass_bytes = job.inputs.bytes_read - read_before  # read by ``skipping``, to find negligible pairs
         make_ready(job.plan)
-        scratch = job.plan.budget.scratch
-        if scratch is not None:
-            remove_abandoned(scratch)  # temporary folders of runs that were killed
         if share != Share():  # the default is all free lanes; a worker with a smaller share uses one GPU
             job = _with_gpus(job, job.gpus[:1])
         wait_for_inputs(job)

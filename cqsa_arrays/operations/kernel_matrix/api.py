@@ -260,7 +260,7 @@ def matrix_of(request: Request) -> KernelMatrix:
     is_square = "k" not in request.arguments
     if is_square:
         request = request.with_arrays({"k": request.argument("q")})
-    request = replace(request, reduction=LogSumExp())
+    request = replace(request, reduction=LogSumExp()).with_state(keeps_points=True)
     with watching_recomputation(), ExitStack() as stack:
         checked = _checked_points(request, stack)
         watch = ChangeWatch(stack)

@@ -18,7 +18,7 @@ from ...calls.arguments import compute_dtype, resolve_budget
 from ...calls.missing_values import is_finite
 from ...calls.placement import may_leave_gpu
 from ...calls.prepare import wait_for_inputs
-from ...calls.request import Pass
+from ...calls.request import LongCall, Pass
 from ...calls.score_faults import nan_score_advice
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
@@ -77,6 +77,7 @@ class Products:
         self.is_symmetric = x is y and checked.attention.transposed() == checked.attention
         # If more than one variant can occur, the two that were used last share the budget.
         self._max_multipliers = 1 if self.is_symmetric and dtype == "float64" else 2
+        self._long_call = LongCall(budget_share=self._share)
         # Between products, each search by terms may keep part of what the points leave of their shares.
         point_bytes = sum(math.prod(points.shape) for points in (x, y)) * self.dtype.itemsize
         self._kept_bytes = (2 * room_bytes - point_bytes) // self._max_multipliers
@@ -295,7 +296,8 @@ class Products:
         if variant.is_transposed:
             q, k = k, q
             attention = attention.transposed()
-        request = checked.request.with_state(earlier_bytes=int(self._budget_bytes * (1 - self._share)))
+        earlier_bytes = int(self._budget_bytes * (1 - self._share))
+        request = checked.request.with_state(earlier_bytes=earlier_bytes, long_call=self._long_call)
         return replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q, attention=attention)
 
     def _for_whole_matrix(self, error: BudgetError, checked: Pass) -> BudgetError:
