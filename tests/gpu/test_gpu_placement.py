@@ -290,20 +290,19 @@ def scattered(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("count", "width", "options", "device"),
+    ("keys", "width", "options", "device"),
     [
         (4_000_000, 0.001, {}, "cpu"),
         (4_000_000, 0.001, {"host_memory": "1GiB"}, "cuda:0"),
         (4_000_000, 0.001, {"skip": False}, "cuda:0"),
         (4_000_000, 0.03, {}, "cuda:0"),  # the CPU would skip most pairs, but not enough
         (4_000_000, 1.0, {}, "cuda:0"),
-        (1_500_000, 0.001, {"host_memory": "48MiB"}, "cuda:0"),  # all pairs take less time than a first pass
+        (300_000, 0.001, {}, "cuda:0"),  # all pairs take less time than a first pass
     ],
 )
-def test_points_stay_on_the_cpu_if_only_it_has_room_to_skip(scattered, count, width, options, device):
-    x = scattered[:count]
+def test_points_stay_on_the_cpu_if_only_it_has_room_to_skip(scattered, keys, width, options, device):
     options = cqsa.Options(**{"host_memory": "64MiB"} | options)
-    [plan] = cqsa.log_sum_exp.plan(x, x, score=cqsa.gaussian(width), options=options)
+    [plan] = cqsa.log_sum_exp.plan(scattered, scattered[:keys], score=cqsa.gaussian(width), options=options)
     assert plan.device.partition(",")[0] == device
     assert ("too small to skip" in plan.device_reason) == (device == "cpu")
 

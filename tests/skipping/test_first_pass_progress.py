@@ -103,9 +103,9 @@ def test_ctrl_c_ends_the_long_loops_of_other_threads(monkeypatch, durable):
     survivors = []
 
     def loop(resources, number):
-        if number == 0:
-            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
-        for _ in range(1000):
+        for step in range(500):
+            if (number, step) == (0, 10):
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
             resources.advance(0)
             threading.Event().wait(0.01)
         survivors.append(number)
