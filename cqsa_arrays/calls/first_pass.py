@@ -113,6 +113,7 @@ def _pass_with(checked: Pass, visibility: Visibility, tables: TokenTables | None
         break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
         expected_runs=request.state.expected_runs,
         may_spill=pass_class is PointPass and tables is None and _takes_strips(checked),
+        advance=checked.advance or FirstPass.advance,
     )
 
 
@@ -120,7 +121,9 @@ def _takes_strips(checked: Pass) -> bool:
     """Whether sorted points can be computed in strips, which need the CPU and the rectangular cover."""
     request = checked.request
     asks_for_cqs = request.options.cover == "cqs" or request.options.chunks is not None
-    return Scored.of(request.reduction).takes_strips and not checked.gpus and not asks_for_cqs
+    if checked.gpus or asks_for_cqs or request.state.keeps_points:
+        return False
+    return Scored.of(request.reduction).takes_strips
 
 
 def _sources_along(checked: Pass, points: str) -> dict[str, TokenSource]:

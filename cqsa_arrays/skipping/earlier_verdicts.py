@@ -51,7 +51,8 @@ def pass_for(first: FirstPass, stored: object) -> FirstPass:
     """Return the pass that can repeat a job's ``stored`` verdict. A record of version 1 has no entry "version"."""
     if not isinstance(stored, dict):
         return first
-    first = replace(first, by_segments=was_sorted_by_segments(stored))
+    # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
+    first = replace(first, by_segments=was_sorted_by_segments(stored), may_spill=first.may_spill and "strip" in stored)
     if "version" in stored:
         return first
     if isinstance(first.attention.mask, Condition) or first.visibility.has_weights or first.attention.score.formula:
@@ -150,7 +151,7 @@ class _FirstPoints(PointPass):
         settings = Settings.from_record(stored)
         if settings is None:
             return None
-        return replace(self, may_spill=False)._with_shared_points._search_again(settings)
+        return self._with_shared_points._search_again(settings)
 
     @property
     def _held_room_bytes(self) -> int:

@@ -24,7 +24,7 @@ from .boxes import MAX_NODES
 from .decay import nan_has_no_weight
 from .errors import NoRoomToSkip, NoSkipping
 from .findings import Findings
-from .first_pass import MAX_LAYERS, RESERVED_SHARE, TOO_SMALL, FirstPass, pair_flops
+from .first_pass import GPU_SPEEDS, MAX_LAYERS, RESERVED_SHARE, TOO_SMALL, FirstPass, pair_flops
 from .found import Found
 from .near_keys import Arranged, NearKeySearch, Settings, first_leaf, max_leaf
 from .ordering import HELD_SHARE, ONE_CALL_FOR_EACH, Ordering
@@ -246,7 +246,8 @@ class PointPass(FirstPass):
 
     def scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
         shared = self._with_shared_points
-        return shared._scratch_bytes(output_bytes) if shared._ordering.sorts else 0
+        size_bytes = shared._scratch_bytes(output_bytes) if shared._ordering.sorts else 0
+        return size_bytes if size_bytes and shared._will_sort else 0
 
     def _scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
         return max(self._sorting.peak_disk_bytes, self._sorting.disk_bytes + self._restoring_bytes(output_bytes))
@@ -268,12 +269,16 @@ class PointPass(FirstPass):
         why_unsorted = shared._ordering.why_inputs_are_unsorted
         if why_unsorted is not None:
             self._require_stored_order(why_unsorted)
-        sorts = why_unsorted is None and not shared._gains_nothing_by_sorting
+        sorts = shared._will_sort
         probes = sorts and self._can_afford_probes
         by_segments = sorts and shared._ordering.segments is not None
         if not sorts:
             replace(self, may_spill=False).require_room()  # the weights of the keys are then held in memory
         return shared._search(Settings(sorts, shared._first_leaf(sorts=sorts), probes, by_segments))
+
+    @lazy_attribute
+    def _will_sort(self) -> bool:
+        return self._ordering.why_inputs_are_unsorted is None and not self._gains_nothing_by_sorting
 
     @property
     def _gains_nothing_by_sorting(self) -> bool:
@@ -313,14 +318,16 @@ class PointPass(FirstPass):
     def _search(self, settings: Settings) -> Verdict:
         """Search for the keys near each leaf of queries. Double the leaves until the runs fit, unless they spill."""
         arranged = self._in_search_order(settings)
+        doublings = 0
         while settings.leaf <= max_leaf(self.queries.tokens, self.keys.tokens):
             room = self._room(settings)
             runs = self._runs(arranged, settings, room.collector())
             if runs is not None:
                 verdict = self._verdict(arranged, settings, runs, room.strip_rows(runs))
                 if verdict is not None:
-                    return verdict
+                    return replace(verdict, leaf_doublings=doublings)
             settings = settings._replace(leaf=2 * settings.leaf)
+            doublings += 1
         raise NoRoomToSkip("the list of the near keys does not fit the budget")
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
@@ -329,8 +336,7 @@ class PointPass(FirstPass):
         strip_rows = stored.get("strip", 0)
         if settings is None or not has_checksum or not is_strip_size(strip_rows):
             return None
-        # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
-        shared = replace(self, may_spill=self.may_spill and strip_rows > 0)._with_shared_points
+        shared = self._with_shared_points
         if settings.by_segments != (shared._ordering.segments is not None):
             return None
         room = shared._room(settings)
@@ -423,12 +429,23 @@ class PointPass(FirstPass):
     def has_ample_room(self) -> bool:
         if not self.fits or isinstance(self._ordering.why_unsorted, NoRoomToSkip):
             return False
+        leaves = len(self.queries.heads) * self.queries.tokens / self._first_leaf(sorts=self._ordering.sorts)
+        return self.has_room_for(AMPLE_RUNS * leaves) and not self._ordering.lacks_room_for_segments
+
+    def has_room_for(self, runs: float) -> bool:
+        """Whether its first search has room for this many ``runs``."""
         leaf = self._first_leaf(sorts=self._ordering.sorts)
         room = self._room(Settings(self._ordering.sorts, leaf, probes=False))
-        enough_runs = (
-            room.may_spill or room.max_runs >= AMPLE_RUNS * len(self.queries.heads) * self.queries.tokens / leaf
-        )
-        return enough_runs and not self._ordering.lacks_room_for_segments
+        return room.may_spill or room.max_runs >= runs
+
+    def outruns_gpu(self) -> bool:
+        """Whether a sample says that skipping on the CPU is faster than all pairs on a GPU. May raise NoSkipping."""
+        if not self.has_ample_room():
+            return False
+        best = self.with_equal_values
+        best.check_order_and_bounds()
+        near_share = 1 - best._sample((0, 0)).far_share_at_best((0, 0))
+        return near_share * GPU_SPEEDS[Distance] < 1
 
     @property
     def bytes_for_unknown_segments(self) -> int:

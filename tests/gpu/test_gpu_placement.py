@@ -273,3 +273,39 @@ def test_verify_accepts_a_result_of_the_gpu_that_was_converted_to_float32(monkey
     inputs = queries, queries[:40].copy(), queries[:40].copy()
     assert (cqsa.plan(*inputs).device, cqsa.plan(*inputs, dtype="float32").device) == ("cuda:0", "cpu")
     assert cqsa.verify(cqsa.attention(*inputs).astype("float32"), *inputs).verdict == "passed"
+
+
+@pytest.fixture
+def scattered():
+    """Points for which 64 MiB are too little to skip on a GPU."""
+    return np.random.default_rng(0).random((4_000_000, 3), "float32")
+
+
+@pytest.mark.parametrize(
+    ("keys", "width", "options", "device"),
+    [
+        (4_000_000, 0.001, {}, "cpu"),
+        (4_000_000, 0.001, {"host_memory": "1GiB"}, "cuda:0"),
+        (4_000_000, 0.001, {"skip": False}, "cuda:0"),
+        (4_000_000, 0.03, {}, "cuda:0"),  # the CPU would skip most pairs, but not enough
+        (4_000_000, 1.0, {}, "cuda:0"),
+        (300_000, 0.001, {}, "cuda:0"),  # all pairs take less time than a first pass
+    ],
+)
+def test_points_stay_on_the_cpu_if_only_it_has_room_to_skip(scattered, keys, width, options, device):
+    options = cqsa.Options(**{"host_memory": "64MiB"} | options)
+    [plan] = cqsa.log_sum_exp.plan(scattered, scattered[:keys], score=cqsa.gaussian(width), options=options)
+    assert plan.device.partition(",")[0] == device
+    assert ("too small to skip" in plan.device_reason) == (device == "cpu")
+
+
+def test_operations_that_cannot_sort_through_files_keep_the_gpu(scattered, monkeypatch, tmp_path):
+    x = scattered
+    keywords = {"score": cqsa.gaussian(0.001), "options": cqsa.Options(host_memory="64MiB")}
+    plans = cqsa.attention_backward.plan(x, x, x, x, out=tmp_path / "out.h5", **keywords)
+    assert {plan.device for plan in plans} == {"cuda:0"}
+
+    products = Mock()
+    monkeypatch.setattr("cqsa_arrays.operations.kernel_matrix.api.Products", products)
+    cqsa.kernel_matrix(x, **keywords)
+    assert products.call_args.args[0].gpus
