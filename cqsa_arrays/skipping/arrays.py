@@ -49,6 +49,13 @@ class Steps:
         last = max(first, self.borders.searchsorted(stop))
         return self.values[first:last].repeat(np.diff(self.borders[first : last + 1].clip(start, stop)))
 
+    def take(self, places: np.ndarray) -> np.ndarray:
+        return self.values.take(self.borders.searchsorted(places, "right") - 1)
+
+    @property
+    def nbytes(self) -> int:
+        return self.borders.nbytes + self.values.nbytes
+
 
 @dataclass(frozen=True, eq=False)
 class FileArray:

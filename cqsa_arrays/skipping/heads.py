@@ -73,8 +73,8 @@ def sorted_head(
     if window.width:
         hidden = HiddenKeys(window, of_queries.order[head], key_order)
     elif segments is not None and segments.are_inverse:
-        query_segments = segments.of_tokens("query", head[0])[of_queries.order[head]]
-        hidden = HiddenSegments(query_segments, segments.of_tokens("key", head[0])[key_order])
+        query_segments = segments.of_tokens("query", head[0])[:][of_queries.order[head]]
+        hidden = HiddenSegments(query_segments, segments.of_tokens("key", head[0])[:][key_order])
     query_kinds = of_queries.kinds(head, QUERY_KINDS)
     query_classes = queries.classes_at(of_queries.order[head])
     key_classes = keys.classes_at(key_order)

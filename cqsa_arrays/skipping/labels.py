@@ -13,7 +13,7 @@ from ..scoring.expressions.formula import SQUARE
 from ..scoring.expressions.tree import Node, Table, nodes_of, variables_of
 from ..scoring.scores.score import Distance
 from .decay import score_bounds
-from .segments import Segments, are_few, numbered
+from .segments import Segments, are_few
 
 
 class Labels(NamedTuple):
@@ -30,13 +30,14 @@ class Labels(NamedTuple):
         with np.errstate(over="ignore"):
             if not all(np.array_equal(labels, labels.astype(dtype), equal_nan=True) for labels in (queries, keys)):
                 return None
-        segments = numbered(queries, keys)
-        count = segments.count
+        ids = np.union1d(np.unique(queries), np.unique(keys))  # NaN is an id too
+        of_queries = np.asarray(ids.searchsorted(queries), np.int32)
+        of_keys = np.asarray(ids.searchsorted(keys), np.int32)
+        count = len(ids)
         if np.isnan(keys).any():  # NaN equals no label, not even NaN
-            segments.keys[0, np.isnan(keys)] = count
+            of_keys[np.isnan(keys)] = count
             count += 1
-        keys = segments.queries if np.array_equal(segments.queries, segments.keys) else segments.keys
-        segments = replace(segments, keys=keys, count=count + 1, score=self.score)
+        segments = replace(Segments.of_entry(of_queries, of_keys, count + 1), score=self.score)
         return segments if are_few(segments) else None
 
 

@@ -25,7 +25,7 @@ def spoiling_keys(
     values = keys.sources["v"]
     columns = values.shape[3]
     entry, _ = head
-    ids = None if segments is None else segments.of_tokens("key", entry)
+    ids = None if segments is None else segments.of_tokens("key", entry)[:]
     are_inverse = segments is not None and segments.are_inverse
     searched = None
     if segments is not None and segments.are_separate:

@@ -66,8 +66,8 @@ def sorted_intervals(
 def other_segments(segments: Segments, queries: Arrangement, keys: Arrangement) -> Node:
     """Return the condition that a sorted query and a sorted key lie in different ``segments``."""
     batch, heads, _ = queries.order.shape
-    query_ids = np.stack([segments.of_tokens("query", entry)[queries.order[entry]] for entry in range(batch)])
-    key_ids = np.stack([segments.of_tokens("key", entry)[keys.order[entry]] for entry in range(batch)])
+    query_ids = np.stack([segments.of_tokens("query", entry)[:][queries.order[entry]] for entry in range(batch)])
+    key_ids = np.stack([segments.of_tokens("key", entry)[:][keys.order[entry]] for entry in range(batch)])
     if key_ids.shape[1] > 1:  # a condition knows only the head of the query
         key_ids = key_ids.repeat(heads // key_ids.shape[1], axis=1)
     return "not", segment_ids.Segments.of_arrays(query_ids, key_ids).tree

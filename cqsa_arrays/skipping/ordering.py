@@ -87,12 +87,15 @@ class Ordering:
 
     @property
     def finding_bytes(self) -> int:
+        """The memory that suffices to find any segments. Labels need it, but most masks need far less."""
         return FINDING_BYTES * max(self.queries.tokens, self.keys.tokens)
 
     @property
     def lacks_room_for_segments(self) -> bool:
         """Whether the budget is too small to look for segments. A job that has found them finds them again."""
-        return self.finding_bytes > self.peak_room_bytes and self.may_have_segments and self.by_segments is None
+        if self.finding_bytes <= self.peak_room_bytes or not self.may_have_segments or self.by_segments is not None:
+            return False
+        return self.plain_mask.is_separable or not self.segment_finder.mask_fits(self.peak_room_bytes)
 
     @property
     def sorts(self) -> bool:

@@ -204,7 +204,7 @@ class Sample:
         """Return the tokens of a typical segment, or else all from the first of the ``runs`` to the last."""
         if self.segments is not None:
             entry, _ = head
-            members = np.flatnonzero(self.segments.of_tokens(axis, entry) == self.segments.typical(entry))
+            members = np.flatnonzero(self.segments.of_tokens(axis, entry)[:] == self.segments.typical(entry))
             if len(members):
                 return members
         return range(runs[0, 0], runs[-1, 1])

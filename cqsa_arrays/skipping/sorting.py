@@ -19,7 +19,7 @@ from .order import Order, Scores
 from .permutation import PLACE_BYTES, PlacedRows, permuted, scatter
 from .reading import Resources, Side, each_block, identity, read_heads, stored_together
 from .scratch import ScratchFile, ScratchSource
-from .segments import ID_BYTES, Segments
+from .segments import Segments
 from .token_tables import with_tokens
 from .visibility import Visibility
 
@@ -103,7 +103,7 @@ class Sorting:
     def _segment_bytes(self) -> int:
         if self.segments is None:
             return 0
-        size_bytes = ID_BYTES * (self.segments.queries.size + self.segments.keys.size)
+        size_bytes = self.segments.held_bytes
         if self.segments.are_inverse:
             size_bytes += COMPARED_ID_BYTES * len(self.queries.heads) * (self.queries.tokens + self.keys.tokens)
         return size_bytes

@@ -28,12 +28,13 @@ def is_in_spatial_order(side: Side, head: Head, segments: Segments, factors: np.
     limits = np.square((runs - points) * factors).sum(axis=2).max(axis=1)
 
     ids = segments.of_tokens(side.axis, head[0])
+    trial_ids = ids.take(np.array(places))[:, None]
     nearer = np.zeros(TRIALS, np.int64)
     counted = np.zeros(TRIALS, np.int64)
     for some in resources.slices(side.tokens, side.point_bytes, STRIDE):
         differences = (read_block(side.points, head, some, side.dtype)[::STRIDE] - points) * factors
         is_nearer = ~(np.square(differences).sum(axis=2) > limits[:, None])  # NaN counts
-        is_counted = segments.are_inverse | (ids[some.slice][::STRIDE] == ids[places][:, None])
+        is_counted = segments.are_inverse | (ids[some.slice][::STRIDE] == trial_ids)
         nearer += STRIDE * (is_nearer & is_counted).sum(axis=1)
         counted += STRIDE * is_counted.sum(axis=1)
     has_failed = (nearer > MAX_NEARER) | (counted <= 2 * MAX_NEARER)

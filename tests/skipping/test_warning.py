@@ -8,7 +8,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import skipping_warning
-from cqsa_arrays.skipping import points, segment_finder
+from cqsa_arrays.skipping import points
 
 TOKENS = 13_000
 RNG = np.random.default_rng(0)
@@ -118,7 +118,7 @@ def test_a_call_that_skips_or_is_short_gets_no_warning(causes_of, monkeypatch):
 
 
 @pytest.mark.parametrize("case", ["plain", "weights", "segments"])
-def test_the_budget_that_the_warning_names_is_enough(causes_of, monkeypatch, caplog, case):
+def test_the_budget_that_the_warning_names_is_enough(causes_of, caplog, case):
     x = np.random.default_rng(1).random((400_000, 3), "f")
     keywords = {
         "plain": {},
@@ -126,9 +126,7 @@ def test_the_budget_that_the_warning_names_is_enough(causes_of, monkeypatch, cap
         "segments": {"mask": cqsa.segments(np.arange(len(x)) >> 17)},
     }[case]
     keywords |= {"score": cqsa.gaussian(0.002), "options": cqsa.Options(threads=1)}
-    with monkeypatch.context() as patch:
-        patch.setattr(segment_finder, "_of_mask", None)  # it would exceed this budget
-        assert causes_of(cqsa.log_sum_exp, x, x, **keywords, memory="10MiB") == {"budget"}
+    assert causes_of(cqsa.log_sum_exp, x, x, **keywords, memory="10MiB") == {"budget"}
     [memory] = re.findall(r"memory='(\d+MiB)'", caplog.text)
     assert int(memory.removesuffix("MiB")) < 64
 

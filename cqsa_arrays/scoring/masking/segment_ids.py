@@ -18,7 +18,8 @@ from ..expressions.tree import Node, PackedTable, Table, variables_of
 from ..ranges import Range
 from .base import Mask
 from .intervals import PiecewiseMask
-from .patterns import Integers, consecutive
+from .patterns import Integers
+from .table_parts import distinct
 from .tables import END
 
 # Kernels compare ids as 32-bit integers.
@@ -250,45 +251,45 @@ def segments_of_layers(mask: Mask, lengths: Mapping[str, int]) -> Segments | Non
     """Return the segments that show the same pairs of a call as a mask of tables; None if it has another form."""
     batches = lengths["batch"] if mask.by_batch else 1
     heads = lengths["head"] if mask.by_head else 1
-    query_ids = np.full((batches, heads, lengths["query"]), _NO_KEYS)
-    key_ids = np.full((batches, heads, lengths["key"]), _NO_QUERIES)
+    query_ids = np.empty((batches, heads, lengths["query"]), np.int64)
+    key_ids = np.empty((batches, heads, lengths["key"]), np.int64)
     for batch, head in product(range(batches), range(heads)):
-        layers = cast("Sequence[PiecewiseMask]", mask.of(batch, head).layers)
-        if not _find_ids(layers, query_ids[batch, head], key_ids[batch, head]):
+        runs = runs_of_layers(mask.of(batch, head), lengths)
+        if runs is None:
             return None
+        query_ids[batch, head], key_ids[batch, head] = (side.array() for side in runs)
     return Segments.of_arrays(query_ids, key_ids)
 
 
-def _find_ids(layers: Sequence[PiecewiseMask], query_ids: Integers, key_ids: Integers) -> bool:
-    """Write the ids of the tokens that have any pair, and return True; return False if the layers are no segments.
+def runs_of_layers(mask: Mask, lengths: Mapping[str, int]) -> tuple[RunsOfIds, RunsOfIds] | None:
+    """Return the ids of the queries and the keys of one head; None if its layers are no segments.
 
     The pieces of segments are rectangles: one for each run of queries with each run of keys that has the same id.
     """
+    layers = cast("Sequence[PiecewiseMask]", mask.layers)
     first_row, low, low_slope, high, high_slope = np.concatenate([layer.table for layer in layers], axis=1)
     if low_slope.any() or high_slope.any():
-        return False
+        return None
     stop_row = np.roll(first_row, -1)
     stop_row[stop_row == -END] = END  # the next table begins
-    for tokens, ids in ((first_row, query_ids), (stop_row, query_ids), (low, key_ids), (high, key_ids)):
-        tokens.clip(0, len(ids), out=tokens)
+    for tokens, axis in ((first_row, "query"), (stop_row, "query"), (low, "key"), (high, "key")):
+        tokens.clip(0, lengths[axis], out=tokens)
     has_pairs = (first_row < stop_row) & (low < high)
     first_row, stop_row, low, high = (tokens[has_pairs] for tokens in (first_row, stop_row, low, high))
     # A segment is named after its first key.
-    first_keys = np.full(len(query_ids), len(key_ids))
-    np.minimum.at(first_keys, first_row, low)
-    names = first_keys[first_row]
-    query_runs = _distinct_runs(first_row, stop_row, names, len(query_ids))
-    key_runs = _distinct_runs(low, high, names, len(key_ids))
+    row_places = distinct(first_row).searchsorted(first_row)
+    first_keys = np.full(len(first_row), END)
+    np.minimum.at(first_keys, row_places, low)
+    names = first_keys[row_places]
+    query_runs = _distinct_runs(first_row, stop_row, names)
+    key_runs = _distinct_runs(low, high, names)
     if query_runs is None or key_runs is None:
-        return False
+        return None
     all_names, query_counts = np.unique(query_runs.names, return_counts=True)
     _, key_counts = np.unique(key_runs.names, return_counts=True)
     if query_counts @ key_counts != len(names):  # no two pieces are equal, so some rectangle is missing
-        return False
-    for ids, runs in ((query_ids, query_runs), (key_ids, key_runs)):
-        sizes = runs.stops - runs.starts
-        ids[consecutive(runs.starts, sizes)] = all_names.searchsorted(runs.names).repeat(sizes)
-    return True
+        return None
+    return query_runs.ids(all_names, _NO_KEYS, lengths["query"]), key_runs.ids(all_names, _NO_QUERIES, lengths["key"])
 
 
 class _Runs(NamedTuple):
@@ -296,17 +297,24 @@ class _Runs(NamedTuple):
     stops: Integers
     names: Integers
 
+    def ids(self, all_names: Integers, gap_id: int, tokens: int) -> RunsOfIds:
+        """Return the ranks of the names, with ``gap_id`` for the tokens outside of the runs."""
+        starts = np.append(0, np.stack([self.starts, self.stops], axis=1))
+        ids = np.full(len(starts), gap_id)
+        ids[1::2] = all_names.searchsorted(self.names)
+        has_tokens = np.diff(starts, append=tokens) > 0
+        return RunsOfIds((1, tokens), starts[has_tokens], ids[has_tokens])
 
-def _distinct_runs(starts: Integers, stops: Integers, names: Integers, tokens: int) -> _Runs | None:
+
+def _distinct_runs(starts: Integers, stops: Integers, names: Integers) -> _Runs | None:
     """Return the distinct ranges in order; None if two overlap without being equal, also in their names."""
-    stop_at = np.zeros(tokens, np.int64)
-    name_at = np.zeros(tokens, np.int64)
-    stop_at[starts] = stops
-    name_at[starts] = names
-    if (stop_at[starts] != stops).any() or (name_at[starts] != names).any():
+    first_tokens = distinct(starts)
+    places = first_tokens.searchsorted(starts)
+    runs = _Runs(first_tokens, np.empty_like(first_tokens), np.empty_like(first_tokens))
+    runs.stops[places] = stops
+    runs.names[places] = names
+    if (runs.stops[places] != stops).any() or (runs.names[places] != names).any():
         return None
-    distinct = np.flatnonzero(stop_at)
-    runs = _Runs(distinct, stop_at[distinct], name_at[distinct])
     return runs if (runs.stops[:-1] <= runs.starts[1:]).all() else None
 
 
