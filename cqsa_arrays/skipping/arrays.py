@@ -55,6 +55,13 @@ class Steps:
         borders = self.borders[first : last + 1].clip(places.start, places.stop) - places.start
         return Steps(borders, self.values[first:last])
 
+    def take(self, places: np.ndarray) -> np.ndarray:
+        return self.values.take(self.borders.searchsorted(places, "right") - 1)
+
+    @property
+    def nbytes(self) -> int:
+        return self.borders.nbytes + self.values.nbytes
+
 
 @dataclass(frozen=True, eq=False)
 class FileArray:

@@ -15,7 +15,7 @@ from .arrays import Store
 from .file_sort import FileSorter
 from .permutation import PLACE_BYTES
 from .reading import Resources, Side, identity
-from .segments import ID_BYTES, Segments
+from .segments import Segments
 from .visibility import Visibility
 
 MAX_TOKENS = 2**31 - 1
@@ -107,7 +107,7 @@ class Sorting:
     def _segment_bytes(self) -> int:
         if self.segments is None:
             return 0
-        size_bytes = ID_BYTES * (self.segments.queries.size + self.segments.keys.size)
+        size_bytes = self.segments.held_bytes
         if self.segments.are_inverse:
             size_bytes += COMPARED_ID_BYTES * len(self.queries.heads) * (self.queries.tokens + self.keys.tokens)
         return size_bytes
