@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
@@ -170,7 +170,6 @@ def _output_exists(job: Job) -> bool:
 
 def _run_first_pass(job: Job, bar: ShareBar) -> Job:
     """Return the job with a plan that skips pairs, or else with the reason why it computes every pair."""
-    verdict: Verdict | None
     try:
         first = _allowed_pass(job)
         wait_for_inputs(job)
@@ -179,8 +178,7 @@ def _run_first_pass(job: Job, bar: ShareBar) -> Job:
             logger.info("reading the inputs once, to find the pairs that cannot matter")
         _reserve_space(job, first)
         with closing(bar):  # before any warning
-            verdict = first.run()
-        decided = _plan_with_verdict(job, first, verdict)
+            decided = _plan_with_verdict(job, first, lambda first: first.run())
     except NoSkipping as error:
         logger.debug("every pair is computed: %s", error)
         reason = type(error)(str(error), error.remedy)  # without the traceback, which holds the sorted inputs
@@ -188,11 +186,12 @@ def _run_first_pass(job: Job, bar: ShareBar) -> Job:
         logger.info("every pair is computed, because the budget is too small to skip: %s", error)
         reason = NoRoomToSkip("the budget is too small for a plan beside the sorted points or their mask")
     else:
+        verdict = decided.plan.problem.skipping
+        assert verdict is not None
         if first.live_share(verdict) > MOST_PAIRS:
             warn_of_most_pairs(job, NoSkipping("a first pass has left most pairs"))
         warn_of_large_leaves(decided, first, verdict)
         return decided
-    verdict = None
     warn_of_most_pairs(job, reason)
     return _with_all_pairs(job, str(reason))
 
@@ -231,14 +230,31 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
     wait_for_inputs(job)
     paths = record.paths(_folder(job))
     _reserve_space(job, first)
-    verdict = first.repeat(stored, paths.findings)
-    return job if verdict is None else _plan_with_verdict(job, first, verdict)
+    return _plan_with_verdict(job, first, lambda first: first.repeat(stored, paths.findings))
 
 
-def _plan_with_verdict(job: Job, first: FirstPass, verdict: Verdict) -> Job:
-    decided = _reserve_space(with_verdict(job, verdict), first)
-    logger.info("skipping leaves %.2g%% of the pairs", 100 * first.live_share(verdict))
-    return decided
+def _plan_with_verdict(job: Job, first: FirstPass, find: Callable[[FirstPass], Verdict | None]) -> Job:
+    """Return the job with the verdict that ``find`` gets from ``first``, or unchanged if there is none.
+
+    Many threads, or the strips of a job that began in another budget, may leave no room for sorted inputs that seemed
+    to fit. The verdict is then found once more, with these in files.
+    """
+    verdict = find(first)
+    if verdict is None:
+        return job
+    try:
+        decided = with_verdict(job, verdict)
+    except BudgetError as error:
+        free_bytes = job.plan.budget.memory_bytes - (error.needed_bytes - verdict.held_bytes)
+        if not (first.may_spill and first.max_held_bytes is None and 0 < free_bytes < verdict.held_bytes):
+            raise
+    else:
+        logger.info("skipping leaves %.2g%% of the pairs", 100 * first.live_share(verdict))
+        return _reserve_space(decided, first)
+    del verdict  # frees the sorted inputs
+    first = replace(first, max_held_bytes=free_bytes // 2)  # the other half is for stored strips, and for their rows
+    _reserve_space(job, first)
+    return _plan_with_verdict(job, first, find)
 
 
 def _reserve_space(job: Job, first: FirstPass) -> Job:

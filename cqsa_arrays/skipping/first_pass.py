@@ -118,6 +118,7 @@ class FirstPass(ABC):
     spread_bits: np.ndarray | None = None
     by_segments: bool | None = None  # whether the job whose verdict it repeats has sorted its points by segments
     may_spill: bool = False  # whether the kernel can compute in strips, so that sorted points may lie in files
+    max_held_bytes: int | None = None  # limits the sorted inputs and the runs, if a plan has found no room beside them
     advance: Callable[[float], None] = lambda share: raise_if_dropped()  # see ``Resources``
 
     def check_shapes(self) -> None:

@@ -403,7 +403,8 @@ class PointPass(FirstPass):
     @property
     def _held_room_bytes(self) -> int:
         """The memory that the sorted inputs and the mask may take. The rest is left to the plan."""
-        return min(int(self.room_bytes * HELD_SHARE), self.room_bytes - MIN_PLAN_BYTES)
+        room_bytes = min(int(self.room_bytes * HELD_SHARE), self.room_bytes - MIN_PLAN_BYTES)
+        return room_bytes if self.max_held_bytes is None else min(room_bytes, self.max_held_bytes)
 
     @lazy_attribute
     def _ordering(self) -> Ordering:

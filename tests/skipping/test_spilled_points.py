@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import h5py
@@ -278,3 +279,25 @@ def test_a_killed_job_resumes_with_the_same_bits_in_any_budget():
         os.remove("out.h5")
         shutil.copytree("saved", "out.h5.job")
         shutil.copytree("saved scratch", "scratch", dirs_exist_ok=True)
+
+
+def test_points_leave_the_memory_to_many_threads(caplog, tmp_path):
+    x, v = np.random.default_rng(0).random((2, 300_000, 2), "float32")
+    call = {"score": cqsa.gaussian(0.0005), "device": "cpu", "options": Options(threads=8)}
+    expected = cqsa.attention(x, x, v, **call)
+    with caplog.at_level("INFO", "cqsa_arrays"):
+        result = cqsa.attention(x, x, v, **call, memory="20MiB", out=tmp_path / "out.h5")
+    assert "skipping leaves" in caplog.text
+    np.testing.assert_allclose(result[...], expected, atol=1e-5)
+
+
+def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips_too(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rng = np.random.default_rng(0)
+    np.save("x.npy", rng.random((40_000, 2), "float32"))
+    np.save("v.npy", rng.random((40_000, 200), "float32"))
+    call = partial(cqsa.attention, "x.npy", "x.npy", "v.npy", score=cqsa.gaussian(0.001), device="cpu", memory="40MiB")
+    unbroken = call(out="a.h5", options=Options(durable=True))
+    with pytest.raises(cqsa.JobStopped):
+        call(out="b.h5", options=Options(durable=True, max_time=1e-9))
+    np.testing.assert_array_equal(cqsa.resume("b.h5", memory="44MiB")[...], unbroken[...])
