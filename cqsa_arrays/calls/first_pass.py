@@ -13,6 +13,7 @@ from ..skipping.first_pass import FirstPass, pass_pairs, require_bounds
 from ..skipping.points import PointPass
 from ..skipping.reading import Side
 from ..skipping.sample import neighbour_square
+from ..skipping.scratch import has_folder
 from ..skipping.segment_finder import SegmentFinder
 from ..skipping.token_tables import TokenTables
 from ..skipping.verdict import Relevance
@@ -96,6 +97,7 @@ def _pass_with(checked: Pass, visibility: Visibility, tables: TokenTables | None
     may_sort = not (on_gpu and is_top_k)  # it breaks ties by the caller's indices only on the CPU
     # With a bias by distance, the keys that matter lie in a window of tokens. Otherwise they are near points in space.
     pass_class = PointPass if attention.bias is None else WindowPass
+    may_spill = pass_class is PointPass and tables is None and _takes_strips(checked) and has_folder(budget.scratch)
     return pass_class(
         attention,
         relevance,
@@ -112,7 +114,7 @@ def _pass_with(checked: Pass, visibility: Visibility, tables: TokenTables | None
         keys_are_rows=reduction.axis_of("k") == ROWS,
         break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
         expected_runs=request.state.expected_runs,
-        may_spill=pass_class is PointPass and tables is None and _takes_strips(checked),
+        may_spill=may_spill,
         advance=checked.advance or FirstPass.advance,
     )
 

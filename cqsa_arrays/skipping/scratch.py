@@ -31,6 +31,14 @@ def _remedy_for(cause: BaseException | None) -> str:
     return "Choose another directory for the sorted arrays."
 
 
+def has_folder(directory: str | None) -> bool:
+    """Whether scratch files have a place. A read-only container has no temporary directory."""
+    try:
+        return bool(directory or tempfile.gettempdir())
+    except OSError:
+        return False
+
+
 class ScratchFile:
     """A file in ``directory``, created at first use and deleted with this object. Its methods raise StorageError."""
 

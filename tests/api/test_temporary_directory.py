@@ -56,3 +56,12 @@ def test_a_directory_that_is_named_does_as_well(tmp_path) -> None:
     options = cqsa.Options(cover="cqs", threads=1, scratch=tmp_path)
     out = cqsa.attention(X, X, X, out=np.empty_like(X, "f2"), memory=MEMORY, options=options)
     assert (out == 1).all()
+
+
+def test_points_that_fit_with_larger_leaves_do_without(caplog) -> None:
+    x = np.random.default_rng(0).random((300_000, 2), "f4")
+    call = {"score": cqsa.gaussian(0.0005), "device": "cpu", "options": cqsa.Options(threads=1)}
+    expected = cqsa.log_sum_exp(x, x, **call)
+    with caplog.at_level("INFO", "cqsa_arrays"):
+        np.testing.assert_allclose(cqsa.log_sum_exp(x, x, **call, memory="14MiB"), expected, atol=1e-5)
+    assert "skipping leaves" in caplog.text
