@@ -9,7 +9,7 @@ from support.cases.gpu_cases import sized
 from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, radius_score, skipped, verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import near_keys, window
+from cqsa_arrays.skipping import near_keys, search_room, sorting, window
 
 TOKENS = sized(20_000, 500)
 X = cloud("uniform", np.random.default_rng(0), TOKENS, 2) * np.float32([1, 0.05])
@@ -132,3 +132,19 @@ def test_a_kernel_matrix_with_radii_multiplies_on_the_gpu(gpu, verdicts, monkeyp
     on_cpu = cqsa.kernel_matrix(X, **ADAPTIVE, device="cpu", options=cqsa.Options(skip=False))
     np.testing.assert_allclose((matrix @ cupy.asarray(v)).get(), on_cpu @ v, 1e-5)
     np.testing.assert_allclose((cupy.asarray(v) @ matrix).get(), v @ on_cpu, 1e-5)
+
+
+@pytest.mark.mock_ci
+def test_a_job_of_strips_continues_on_a_gpu_and_back(gpu, verdicts, monkeypatch, tmp_path):  # noqa: F811
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sorting.Sorting, "spills_points", property(lambda self: self.may_spill))
+    monkeypatch.setattr(search_room, "strip_rows", lambda *_: 48)
+    np.save("x.npy", X)
+    briefly = cqsa.Options(durable=True, lanes=4, max_time=1e-9)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention("x.npy", "x.npy", "x.npy", **NARROW, device="cpu", out="out.h5", options=briefly)
+    assert skipped(verdicts, "sorted")
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.resume("out.h5", device="cuda:0", max_time=1e-9)
+    cqsa.resume("out.h5", device="cpu")
+    assert cqsa.verify("out.h5", rows=256).passed
