@@ -29,6 +29,7 @@ from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
 from ..system.gpu_scope import USE_THE_CPU
+from ..system.wording import Choice
 from ..system.workers import raise_if_dropped
 from . import arguments
 from .disk_space import limit_caches
@@ -37,7 +38,7 @@ from .netcdf_caches import fit_netcdf_caches
 from .origins import output_tables
 from .prepare import plan_problem, wait_for_inputs
 from .request import Job, Pass, is_new, unfinished_job
-from .skipping_warning import warn_of_large_leaves, warn_of_most_pairs
+from .skipping_warning import budget_remedy, warn_of_large_leaves, warn_of_most_pairs
 
 logger = logging.getLogger("cqsa_arrays")
 # A call that skips may still get a warning, if it computes more than this share of its pairs.
@@ -223,6 +224,10 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
         expected = "the CPU, where this job has sorted its points"
         sentence = f"this job has sorted its points on the CPU, so it cannot continue on {job.plan.device}"
         raise ArgumentError("device", job.plan.device, expected, USE_THE_CPU, sentence=sentence)
+    if isinstance(stored, dict) and "strip" in stored and not (first.may_spill or first.has_ample_room()):
+        # A plan would refuse it too, but only after all points are in memory, however many they are.
+        cause = "this job sorts its points through files, which needs the CPU and the cover with which it began"
+        raise BudgetError(Choice("memory"), f": {cause}. Otherwise they must fit. {budget_remedy(job, first)}.")
     if job.request.dry_run and first.may_spill:  # a check has no budget of its own
         first = replace(first, room_bytes=min(first.room_bytes, CHECK_ROOM_BYTES))
     if job.request.options.progress and job.attention.bias is None:

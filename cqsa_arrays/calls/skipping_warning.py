@@ -67,7 +67,7 @@ def warn_of_large_leaves(job: Job, first: FirstPass, verdict: Verdict) -> None:
         return
     call.has_warned = True
     text = "this call takes about %s, because the budget is too small for a precise search of the near keys. %s"
-    logger.warning(text, format_seconds(job.plan.expected_s), _budget_remedy(job, first, verdict))
+    logger.warning(text, format_seconds(job.plan.expected_s), budget_remedy(job, first, verdict))
 
 
 def _causes(job: Job, reason: NoSkipping) -> str:
@@ -86,12 +86,12 @@ def _causes(job: Job, reason: NoSkipping) -> str:
     for cause in obstacles_of(first, reason, job.values or first.values()):
         remedy = cause.remedy
         if isinstance(cause, NoRoomToSkip):
-            remedy = _budget_remedy(job, first)
+            remedy = budget_remedy(job, first)
         sentences.append(f"{cause}. {remedy}")
     return ". Also, ".join(sentences)
 
 
-def _budget_remedy(job: Job, first: FirstPass, coarse: Verdict | None = None) -> str:
+def budget_remedy(job: Job, first: FirstPass, coarse: Verdict | None = None) -> str:
     """Name a budget of the host in which all passes of the call have room; see ``lacking_bytes``."""
     call = job.request.state.long_call or LongCall()
     if call.later_bytes:  # another pass may transpose the mask

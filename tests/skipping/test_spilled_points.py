@@ -3,6 +3,7 @@
 import errno
 import io
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -301,3 +302,16 @@ def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips_too(
     with pytest.raises(cqsa.JobStopped):
         call(out="b.h5", options=Options(durable=True, max_time=1e-9))
     np.testing.assert_array_equal(cqsa.resume("b.h5", memory="44MiB")[...], unbroken[...])
+
+
+@pytest.mark.usefixtures("many_points")
+def test_a_job_of_strips_is_refused_before_it_loads_all_points_for_another_cover(monkeypatch):
+    stop_after(1, monkeypatch)
+    call = partial(cqsa.attention, *NAMES, **CALL, out="out.h5", options=Options(durable=True, cover="cqs"))
+    with monkeypatch.context() as patch:
+        patch.delattr(first_pass.FirstPass, "repeat")
+        with pytest.raises(cqsa.BudgetError, match="through files") as caught:
+            call(memory="16MiB")
+    [enough] = re.findall(r"\d+MiB", str(caught.value))
+    call(memory=enough)
+    assert cqsa.verify("out.h5", rows=8).passed
