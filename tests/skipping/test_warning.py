@@ -231,8 +231,9 @@ def test_the_warning_needs_two_doublings_and_a_long_plan_with_them(
 ):
     runs = points.PointPass._runs
 
-    def fitting(self, arranged, settings, max_runs):
-        return runs(self, arranged, settings, max_runs) if settings.leaf >= self._first_leaf << count else None
+    def fitting(self, arranged, settings, collector):
+        least_leaf = self._first_leaf(sorts=settings.sorts) << count
+        return runs(self, arranged, settings, collector) if settings.leaf >= least_leaf else None
 
     monkeypatch.setattr(points.PointPass, "_runs", fitting)
     if not is_long:  # but it would be with all pairs
