@@ -13,13 +13,14 @@ from ..planner.kernel import HostKernel, InputBlock, Part
 from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
+from ..skipping.arrays import FileArray
 from ..skipping.reading import each_block
 from ..skipping.strips import Strip, Strips
 from ..storage import copy_elements
 from ..storage.sources.inputs import MASKS, PAIRS
 from ..system.maps import allocate
 
-# Keys pass from a file to their buffer in pieces of at most this size, or of one key.
+# Keys that are converted pass from a file to their buffer in pieces of at most this size, or of one key.
 PIECE_BYTES = 256 << 10
 
 
@@ -80,7 +81,11 @@ class StripKernel:
         piece_keys = max(1, PIECE_BYTES // buffer[0].nbytes)
         count = 0
         for span in places:
-            for some in span.split(piece_keys):
-                copy_elements(buffer[count : count + len(some)], array[some.slice])
-                count += len(some)
+            target = buffer[count : count + len(span)]
+            if isinstance(array, FileArray) and array.dtype == buffer.dtype:
+                array.read_into(target, span.start)
+            else:
+                for some in span.split(piece_keys):
+                    copy_elements(target[some.within(span)], array[some.slice])
+            count += len(span)
         return buffer[None, None, :count]

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.caches import lazy_attribute
 from ..system.maps import allocate
 from .scratch import ScratchFile
 
@@ -82,7 +83,7 @@ class FileArray:
     def __len__(self) -> int:
         return self.shape[0]
 
-    @property
+    @lazy_attribute
     def row_bytes(self) -> int:
         return math.prod(self.shape[1:]) * self.dtype.itemsize
 

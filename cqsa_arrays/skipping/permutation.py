@@ -85,7 +85,7 @@ class _Buckets(NamedTuple):
         return max(1, PIECE_BYTES // self.record.itemsize)
 
     def append(self, records: np.ndarray) -> None:
-        buckets = records["place"] // self.rows
+        buckets = (records["place"] // self.rows).astype(np.min_scalar_type(len(self.ends)))  # sorts far faster
         order = np.argsort(buckets, kind="stable")
         counts = np.bincount(buckets)
         stops = np.cumsum(counts)
