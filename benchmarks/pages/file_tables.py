@@ -52,11 +52,6 @@ def billion() -> str:
         commands_row("billion_finished", "few.h5", "16 queries against 2<sup>30</sup> keys"),
         row("linear_attention_job", f"Causal linear attention over {tokens}, killed and resumed", linear_job),
         commands_row("skipping_alibi", "out.h5", f"Causal ALiBi (slope 1/4) over {tokens}, killed and resumed"),
-        commands_row(
-            "skipping_density",
-            "out.h5",
-            "Gaussian density of 100,000,000 points in 2-D, float32, bandwidth 0.000113, killed and resumed",
-        ),
         Row("billion_finished", "For comparison, only reading the file of 16 GiB", reading_time, None, None),
     ]
     return table(("Job", "Time", "Peak memory", "Time of `cqsa verify`"), rows)
