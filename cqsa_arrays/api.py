@@ -96,8 +96,8 @@ def attention(
         Where to compute: "cpu", one GPU such as "cuda:1", or several GPUs such as ["cuda:0", "cuda:1"] or
         "cuda:0,cuda:1". "cuda" uses all GPUs of the same model, or only the first if that needs less than a second. A
         `grid_window` job may use one GPU too, because several would upload the same data. "auto" uses the GPU that
-        holds the arrays. For other arrays it uses the first usable GPU, or the CPU if there is no GPU or the problem is
-        small.
+        holds the arrays. For other arrays it uses the first usable GPU, or the CPU if there is no GPU, the problem is
+        small, or only the CPU has the memory to skip distant keys.
     dtype : dtype_like, optional
         The dtype of the result. The default is the common dtype of the inputs. With "float64", the call also
         computes in float64.

@@ -47,11 +47,12 @@ class Options:
         Budget for host memory (RAM), in bytes or as text such as "2GiB". When a GPU computes, the default is half of
         the host's memory. When the CPU computes, the smaller of ``host_memory`` and ``memory`` applies.
     scratch : path, optional
-        Directory for partial results that do not fit in memory, and for decoded chunks of inputs. The default is the
-        directory of the output file, or the system's temporary directory if there is no output file. A durable job
-        commits its partial results there, so the directory must last until the job is finished.
+        Directory for partial results and sorted points that do not fit in memory, and for decoded chunks of inputs. The
+        default is the directory of the output file, or the system's temporary directory if there is no output file. A
+        durable job commits its partial results there, so the directory must last until the job is finished.
     cover : {"auto", "cqs", "rectangular"}, default "auto"
-        How the pairs of queries and keys are divided into tasks. With "auto", the planner chooses.
+        How the pairs of queries and keys are divided into tasks. With "auto", the planner chooses. With "cqs" or with
+        ``chunks``, a call that skips distant keys needs its points in memory.
     chunks : int, optional
         Number of chunks into which the "cqs" cover splits the tokens. The default is the smallest number that has a
         perfect difference set and lets a task fit in memory.
@@ -106,7 +107,7 @@ class Options:
         3 % of the run time. Only a durable job commits, so a call that writes a file without ``durable`` warns.
     max_time : float or str, optional
         Time limit of a durable job, in seconds or as text such as "8h". At the limit, the job commits its progress and
-        raises JobStopped.
+        raises JobStopped. A first pass that finds distant keys is finished before that.
     restart : bool, default False
         Whether to discard an unfinished job that has the same output, and start over.
     check_inputs : {"sampled", "full", "trust"}, default "sampled"

@@ -40,8 +40,8 @@ def resources(devices: tuple[str, ...] = DEVICES) -> tuple[Option, ...]:
         ),
         option(
             OptionGroup.RESOURCES, "--scratch", Kind("DIR"),
-            "directory for partial results that do not fit in memory, and for decoded chunks of inputs; a job commits"
-            " its progress there, so the directory must last until the job is finished",
+            "directory for partial results and sorted points that do not fit in memory, and for decoded chunks of"
+            " inputs; a job commits its progress there, so the directory must last until the job is finished",
             "the directory of the output file",
         ),
     )  # fmt: skip

@@ -22,6 +22,11 @@ SORTED_TOKEN_BYTES = 32
 MAX_LOADED_TOKENS = 1 << 23
 # Small nodes are loaded together, up to this many tokens for each thread. More would leave the cache.
 THREAD_TOKENS = 1 << 17
+# A sorted run, and a round of their merge, have only one of this many parts of the tokens that fit. Their arrays come
+# from the heap, which keeps twice its largest block after that is freed.
+RUN_PARTS = 2
+MERGE_PARTS = 4
+MAX_MERGED_TOKENS = 1 << 19
 _LOW_HALF = (1 << 32) - 1
 _NO_KEY = np.iinfo(np.int64).max
 
@@ -134,7 +139,7 @@ class FileSorter:
 
     def _sort(self, places: Range, keys_of: Callable[[np.ndarray, np.ndarray], np.ndarray]) -> None:
         """Sort the records at ``places`` by new, distinct keys, which follow from their present keys and points."""
-        runs = places.split(self._max_tokens)
+        runs = places.split(self._max_tokens // RUN_PARTS)
         for run in runs:
             keys = _loaded(self._records.keys, run)
             points = _loaded(self._records.points, run)
@@ -146,7 +151,7 @@ class FileSorter:
 
     def _merge(self, runs: list[Range]) -> None:
         """Merge the sorted ``runs``. Each round takes the keys up to the lowest end of their next blocks."""
-        block_tokens = max(1, min(self._max_tokens, THREAD_TOKENS * 4) // len(runs))
+        block_tokens = max(1, min(self._max_tokens // MERGE_PARTS, MAX_MERGED_TOKENS) // len(runs))
         blocks = [np.zeros(0, np.int64)] * len(runs)
         first_keys = np.full(len(runs), _NO_KEY)
         last_keys = np.full(len(runs), _NO_KEY)

@@ -85,7 +85,10 @@ class Found:
         if order is None:  # in stored order, the caller's conditions still apply
             return replace(verdict, live=self.mask.visibility.within(live), held_bytes=mask_bytes)
 
-        order = replace(order, spare_bytes=self.room.mask_bytes - mask_bytes)
+        spare_bytes = self.room.mask_bytes - mask_bytes
+        if self.room.sorting.spills_points:  # the heap keeps some of what the sort has used
+            spare_bytes //= 2
+        order = replace(order, spare_bytes=spare_bytes)
         conditions: list[Node] = []
         if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read
             conditions.append(FIRST_ARRAY)
