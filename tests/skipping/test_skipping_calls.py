@@ -197,22 +197,28 @@ def test_no_cache_keeps_the_sorted_inputs(verdicts, monkeypatch):
     assert not any(copy() is not None for copy in copies)
 
 
-def measured_regression(path, memory):
-    call = partial(cqsa.attention, score=cqsa.gaussian(0.001), memory=memory)
+def measured_regression(path, memory, cover):
+    call = partial(cqsa.attention, score=cqsa.gaussian(0.001), memory=memory, options=cqsa.Options(cover=cover))
     call(*[cloud("uniform", rng, 20_000, 2)] * 3, out=f"{path}.first.h5")
     return added_by(call, f"{path}:/x", f"{path}:/x", f"{path}:/v", out=f"{path}.out.h5")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mebibytes", "width", "method"), [(32, 48, "sorted"), (7, 1, "stored")])
-def test_the_first_pass_keeps_the_budget(tmp_path, mebibytes, width, method):
-    """The values of the first case are sorted in a file, and the points of the second do not fit."""
+@pytest.mark.parametrize(
+    ("mebibytes", "width", "method", "tokens", "cover"),
+    [
+        (32, 48, "sorted", 200_000, "auto"), (7, 1, "stored", 300_000, "cqs"), (7, 1, "sorted", 300_000, "auto"),
+        (24, 1, "sorted", 2_000_000, "auto"),
+    ],
+)  # fmt: skip
+def test_the_first_pass_keeps_the_budget(tmp_path, mebibytes, width, method, tokens, cover):
+    """The values of the first case are sorted in a file. The points of the others do not fit, and may spill or not."""
     rng = np.random.default_rng(8)
-    x = cloud("uniform", rng, 200_000 if method == "sorted" else 300_000, 2)
+    x = cloud("uniform", rng, tokens, 2)
     with h5py.File(path := tmp_path / "x.h5", "w") as file:
         file["x"] = x if method == "sorted" else x[np.lexsort((x[:, 0], x[:, 1] // 0.02))]
         file["v"] = rng.random((len(x), width), "f")
-    assert in_fresh_process(measured_regression, str(path), mebibytes << 20) <= mebibytes << 20
+    assert in_fresh_process(measured_regression, str(path), mebibytes << 20, cover) <= mebibytes << 20
     with h5py.File(f"{path}.out.h5") as file:
         assert f'"method": "{method}"' in file.attrs["plan"]
     assert cqsa.verify(f"{path}.out.h5", rows=8).passed
