@@ -532,7 +532,7 @@ class PointPass(FirstPass):
             run_keys=self._run_keys,
             arranged=arranged,
             settings=settings,
-            resources=self.resources,
+            resources=self._sorting.search_resources if settings.sorts else self.resources,
             new_store=self._room(settings).tree_store,
         ).runs(collector)
 

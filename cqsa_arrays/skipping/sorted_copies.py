@@ -165,7 +165,7 @@ class Copier:
                 self.sorting.resources.advance(0)
         file.resize(math.prod(shape) * dtype.itemsize)
         # Two arrays of a head are probed, the keys and their weights. They share a quarter of the spare memory.
-        cache_bytes = min(self.sorting.spare_bytes // 8 // self.sorting.resources.threads, MAX_CACHE_BYTES)
+        cache_bytes = min(self.sorting.spare_bytes // 8 // self.sorting.search_resources.threads, MAX_CACHE_BYTES)
         return FileArray(file, 0, shape, dtype, cache_bytes)
 
     @staticmethod

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -26,6 +26,8 @@ COMPARED_ID_BYTES = 32
 # A level of a tree has at most this many arrays, each of which needs pages if it lies in a file.
 ARRAYS_PER_LEVEL = 7
 MAX_CACHE_BYTES = 2 << 20
+# A search of points in files has only as many threads as get slices of this size.
+PAGING_SLICE_BYTES = 512 << 10
 
 
 class Copy(NamedTuple):
@@ -148,9 +150,18 @@ class Sorting:
         """Whether all arrays lie in files. The others need at least half of the room to pass through theirs."""
         return self.may_spill and self._spills and self._peak_bytes(spills=True) > self.room_bytes // 2
 
+    @property
+    def search_resources(self) -> Resources:
+        """The resources of a search in sorted order. Threads with few pages each would mostly wait for each other."""
+        if not self.spills_points:
+            return self.resources
+        all_slices_bytes = self.resources.threads * self.resources.slice_bytes
+        threads = max(1, min(self.resources.threads, all_slices_bytes // PAGING_SLICE_BYTES))
+        return replace(self.resources, threads=threads, slice_bytes=all_slices_bytes // threads)
+
     def file_store(self) -> Store:
         """Return a store whose large arrays lie in a file. The pages of a whole tree take half of the spare memory."""
-        arrays = ARRAYS_PER_LEVEL * self.keys.tokens.bit_length() * self.resources.threads
+        arrays = ARRAYS_PER_LEVEL * self.keys.tokens.bit_length() * self.search_resources.threads
         return Store(self.scratch, min(self.spare_bytes // 2 // arrays, MAX_CACHE_BYTES))
 
     def new_store(self) -> Store:

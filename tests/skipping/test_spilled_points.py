@@ -315,3 +315,18 @@ def test_a_job_of_strips_is_refused_before_it_loads_all_points_for_another_cover
     [enough] = re.findall(r"\d+MiB", str(caught.value))
     call(memory=enough)
     assert cqsa.verify("out.h5", rows=8).passed
+
+
+def test_more_threads_read_no_more_pages(found, monkeypatch):
+    x = np.random.default_rng(0).random((2_000_000, 3), "float32")
+    read_into = FileArray.read_into
+    reads = []
+    monkeypatch.setattr(FileArray, "read_into", lambda *arguments: reads.append(None) or read_into(*arguments))
+    counts = []
+    for threads in (1, 3):
+        reads.clear()
+        options = Options(threads=threads)
+        cqsa.log_sum_exp(x, x, score=cqsa.gaussian(0.001), device="cpu", memory="28MiB", options=options)
+        counts.append(len(reads))
+    assert all(isinstance(verdict.order.keys, FileArray) for verdict in found)
+    assert counts[1] < 1.2 * counts[0]
