@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -25,6 +26,7 @@ from ..skipping.points import PointPass
 from ..skipping.scratch import ScratchFile
 from ..skipping.verdict import SORTED, Verdict
 from ..storage import Check, never_stop
+from ..storage.sources.disk_allowance import warn_if_in_ram
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
@@ -273,13 +275,16 @@ def _reserve_space(job: Job, first: FirstPass) -> Job:
 
 
 def _require_scratch_space(job: Job, first: FirstPass) -> None:
-    """Raise StorageError if the scratch files of ``first`` cannot fit."""
+    """Raise StorageError if the scratch files of ``first`` cannot fit. Warn if they take much RAM."""
     options = job.request.options
     # Another process may restore the order of a job's outputs, and a restart first frees the files of the old job.
     restores = not options.durable or (is_new(job.request) and options.lanes == 1 and not options.restart)
     needed_bytes = first.scratch_bytes({output.name: output.size_bytes for output in job.outputs if restores})
     if needed_bytes:
         ScratchFile(first.scratch).require_space(needed_bytes)
+    budget_bytes = job.plan.budget.host_bytes or job.plan.budget.memory_bytes
+    if needed_bytes > budget_bytes:
+        warn_if_in_ram("the sorted points", first.scratch or tempfile.gettempdir(), budget_bytes)
 
 
 def with_verdict(job: Job, verdict: Verdict) -> Job:

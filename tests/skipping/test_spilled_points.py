@@ -246,6 +246,14 @@ def test_a_stopped_job_is_checked_and_counts_the_pairs_of_an_ample_budget(monkey
     assert cqsa.verify("out.h5", rows=8).passed
 
 
+@pytest.mark.usefixtures("many_points")
+def test_a_scratch_folder_in_ram_gets_a_warning(monkeypatch, caplog, tmp_path):
+    monkeypatch.setattr(host, "file_system", lambda _: "tmpfs")
+    for memory, warns in (("1GiB", False), ("16MiB", True)):
+        cqsa.attention(*NAMES, **CALL, memory=memory, options=Options(scratch=tmp_path))
+        assert (f"the sorted points are kept in {tmp_path}, which is itself in RAM" in caplog.text) == warns
+
+
 KILLED_JOB = """
 import os, signal
 import cqsa_arrays as cqsa

@@ -48,7 +48,9 @@ class DiskAllowance:
         with self._lock:
             self._expected_bytes += size_bytes
             if self._budget_bytes is not None and self._expected_bytes > self._budget_bytes:
-                _warn_if_in_ram(self._folder or tempfile.gettempdir(), self._budget_bytes)
+                warn_if_in_ram(
+                    "decoded chunks of the inputs", self._folder or tempfile.gettempdir(), self._budget_bytes
+                )
 
     def give_back(self, size_bytes: int, expected_bytes: int = 0) -> None:
         """Return the space of a removed file, of which ``expected_bytes`` were to be filled."""
@@ -58,9 +60,10 @@ class DiskAllowance:
 
 
 @cache
-def _warn_if_in_ram(folder: str, budget_bytes: int) -> None:
+def warn_if_in_ram(contents: str, folder: str, budget_bytes: int) -> None:
+    """Warn once if the temporary files with these ``contents`` take RAM."""
     if is_in_ram(folder):
         logger.warning(
-            "decoded chunks of the inputs are kept in %s, which is itself in RAM, and may outgrow the budget of %s. %s",
-            folder, format_bytes(budget_bytes), SCRATCH_ADVICE,
+            "%s are kept in %s, which is itself in RAM, and may outgrow the budget of %s. %s",
+            contents, folder, format_bytes(budget_bytes), SCRATCH_ADVICE,
         )  # fmt: skip

@@ -143,7 +143,7 @@ def test_reusing_slots_decodes_no_chunk_more_often(files, monkeypatch):
 
 @pytest.fixture
 def tmp_in_ram(monkeypatch):
-    disk_allowance._warn_if_in_ram.cache_clear()
+    disk_allowance.warn_if_in_ram.cache_clear()
     monkeypatch.setattr(host, "file_system", lambda path: "tmpfs" if os.path.basename(path) == "tmp" else "ext4")
 
 
