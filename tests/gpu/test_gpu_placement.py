@@ -305,7 +305,7 @@ def test_operations_that_cannot_sort_through_files_keep_the_gpu(scattered, monke
     plans = cqsa.attention_backward.plan(x, x, x, x, out=tmp_path / "out.h5", **keywords)
     assert {plan.device for plan in plans} == {"cuda:0"}
 
-    products = Mock()
+    products = Mock(return_value=Mock(dtype=x.dtype, shape=(len(x), len(x))))  # SciPy's operator checks both
     monkeypatch.setattr("cqsa_arrays.operations.kernel_matrix.api.Products", products)
     cqsa.kernel_matrix(x, **keywords)
     assert products.call_args.args[0].gpus
