@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from unittest.mock import create_autospec
 
 import ml_dtypes
 import numpy as np
@@ -16,6 +17,7 @@ from test_gpu_grids import grids  # noqa: F401
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.kernel_matrix import cuda_multiplier, multiplier
 from cqsa_arrays.operations.kernel_matrix.accuracy import Accuracy
+from cqsa_arrays.operations.kernel_matrix.products import Products
 from cqsa_arrays.system import devices
 
 cupy = pytest.importorskip("cupy")
@@ -77,7 +79,17 @@ def schedules_of(matrix):
 @pytest.mark.mock_ci(cases="float32-0.003")
 @pytest.mark.parametrize("bandwidth", [NARROW, WIDE])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_replayed_products_in_blocks_on_any_stream(verdicts, executed, small_blocks, dtype, bandwidth):  # noqa: F811
+def test_replayed_products_in_blocks_on_any_stream(
+    verdicts,  # noqa: F811
+    executed,
+    small_blocks,
+    monkeypatch,
+    dtype,
+    bandwidth,
+):
+    # Rows whose terms have cancelled are computed again, after a search of their own.
+    recomputed = create_autospec(Products._product_of_rows, side_effect=Products._product_of_rows)
+    monkeypatch.setattr(Products, "_product_of_rows", recomputed)
     x, y = X.astype(dtype), Y.astype(dtype)
     matrix = cqsa.kernel_matrix(cupy.asarray(x), y, score=cqsa.gaussian(bandwidth))
     entries = dense(x, y, bandwidth)
@@ -89,7 +101,8 @@ def test_replayed_products_in_blocks_on_any_stream(verdicts, executed, small_blo
     u = rng.standard_normal((2, len(x))).astype(dtype)
     assert_product((cupy.asarray(u) @ matrix).T, entries.T, u.T, dtype)
     assert not executed
-    assert bandwidth == WIDE or [method for method, _ in verdicts] == ["sorted"] * 2
+    assert bandwidth == WIDE or [method for method, _ in verdicts] == ["sorted"] * (2 + recomputed.call_count)
+    assert sum(call.args[2].sum() for call in recomputed.call_args_list) < len(x) / 1000
     schedules = schedules_of(matrix)
     assert len(schedules) == 3
     assert all(any(block.rows.start and block.keys.start for block in blocks) for blocks in schedules)
