@@ -16,6 +16,8 @@ X = cloud("uniform", np.random.default_rng(0), TOKENS, 2) * np.float32([1, 0.05]
 NARROW = {"score": cqsa.gaussian(0.003)}
 RADII = 0.04 * 4 ** -np.random.default_rng(1).random((2, TOKENS))
 ADAPTIVE = {"score": radius_score(RADIUS_FORMULAS["guarded"], *RADII)}
+# verify cannot judge a row with a pair at which the score jumps, and many points have such pairs.
+SMOOTH = {"score": radius_score(RADIUS_FORMULAS["wendland"], *RADII)}
 FOLDS = np.random.default_rng(2).integers(3, size=TOKENS)
 LABELS = cqsa.table(FOLDS)
 HEADS = np.stack([X, X])
@@ -39,6 +41,7 @@ CALLS = {
     "column sums": (cqsa.column_sums, (X, X), NARROW, "sorted", 2),
     "gradients": (cqsa.attention_backward, (X, X, X[::-1].copy(), X), NARROW, "sorted", 3),
     "radii": (cqsa.attention, (X, X, X), ADAPTIVE, "sorted", 1),
+    "smooth radii": (cqsa.attention, (X, X, X), SMOOTH, "sorted", 1),
     "radii, statistics": (statistics, (X, X, X), ADAPTIVE, "sorted", 1),
     "radii, density": (cqsa.log_sum_exp, (X, X), ADAPTIVE | {"bias": X[:, 0].copy()}, "sorted", 1),
     "radii, column sums": (cqsa.column_sums, (X[::-1].copy(), X), ADAPTIVE, "sorted", 2),
@@ -75,7 +78,7 @@ def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: 
         np.testing.assert_allclose(result.get(), wanted, 0, 1e-4 * np.abs(wanted).max() * (wanted.dtype.kind == "f"))
 
 
-@pytest.mark.parametrize("name", ["regression", "radii", "neighbours", "alibi, column sums"])
+@pytest.mark.parametrize("name", ["regression", "smooth radii", "neighbours", "alibi, column sums"])
 def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypatch, tmp_path, name):  # noqa: F811
     monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
     monkeypatch.chdir(tmp_path)
