@@ -114,7 +114,8 @@ class FileArray:
             if isinstance(entry, slice):
                 places = entry
             elif entry is not ...:
-                view = replace(view, offset=view.offset + int(entry) * view.row_bytes, shape=view.shape[1:])
+                offset = view.offset + int(entry) * view.row_bytes
+                view = replace(view, offset=offset, shape=view.shape[1:])
         return view, places
 
     def read_into(self, rows: np.ndarray, start: int) -> None:
