@@ -89,6 +89,7 @@ CALLS = {
     "plan": lambda x: cqsa.plan(*map(x, "qkv"), bias=x("bias")),
     "segments": lambda x: cqsa.segments(x("ids")),
     "compare": lambda x: cqsa.compare(x("q"), x("k")),
+    "function": lambda x: cqsa.map_rows(np.add, x("q"), x("k"), out="out.h5"),
 }
 
 
@@ -278,6 +279,25 @@ class OpensForEachSlice:
 )
 def test_a_lazy_array_may_open_the_file_of_another_input_in_its_own_mode(call, wrap):
     call(in_hdf5() + "q", wrap(OpensForEachSlice()))
+
+
+class OpensWhenConverted:
+    def __array__(self, dtype=None, copy=None):
+        return OpensForEachSlice()[...]
+
+
+def test_an_array_without_slices_may_open_the_file_of_another_input_in_its_own_mode():
+    assert cqsa.compare(in_hdf5() + "k", OpensWhenConverted()).passed
+
+
+def test_the_function_of_map_rows_may_open_the_file_of_its_input_in_its_own_mode():
+    def scaled(rows):
+        return rows * OpensForEachSlice()[0]
+
+    q = in_hdf5() + "q"
+    out = cqsa.map_rows(scaled, q)
+    np.testing.assert_array_equal(out, scaled(DATA.q.values))
+    assert cqsa.verify(out, cqsa.map_rows, scaled, q).passed
 
 
 def test_a_shared_file_stays_usable_when_its_call_lets_go_of_it(monkeypatch):

@@ -29,6 +29,7 @@ from ...planner.sizes import Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage import INTEGERS, is_on_gpu
+from ...storage.base.kept_files import keeping_only
 from ...storage.libraries.wrappers import mask_of
 from ...storage.sources.converted import as_given
 from ...storage.sources.inputs import Inputs
@@ -248,7 +249,8 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         in_float64 = asks_for_float64(opened) and not _continues_earlier_release(opened)
         samples, other_samples = _trial_blocks(inputs, rows, in_float64=in_float64)
         hash_after_trial = _held_values_hasher(function, opened)
-        result = _trial_result(reduction, samples, other_samples, gpus[0].index if gpus else None)
+        with keeping_only(()):  # the function may open a file in another mode, which HDF5 would refuse
+            result = _trial_result(reduction, samples, other_samples, gpus[0].index if gpus else None)
     request = replace(request, held_values_hash=hash_after_trial())
 
     # ``dtype`` is the type of the reduction's results, and ``request.dtype`` the float type of the output.

@@ -14,6 +14,7 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.wording import type_phrase
 from ..base.dtypes import element_dtype
+from ..base.kept_files import stop_keeping_files
 from ..base.layout import Layout, parse_layout
 from ..boxes.copied import copied_if_costly
 from ..boxes.sliced import SlicedBoxes
@@ -403,6 +404,7 @@ class Argument:
             return array
         if hasattr(array, "__dlpack__") or is_on_gpu(array) or isinstance(array, (list, tuple)):
             return as_array(array, role)
+        stop_keeping_files()  # the user's ``__array__`` may open them in another mode, which HDF5 would refuse
         try:
             return np.asarray(array)
         except (TypeError, ValueError):
