@@ -10,7 +10,7 @@ import logging
 import os
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 
 from ..durable.records.folder import JobFolder
@@ -38,6 +38,7 @@ from .disk_space import limit_caches
 from .first_pass import first_pass_of, is_large
 from .netcdf_caches import fit_netcdf_caches
 from .origins import output_tables
+from .plans import adopted_plan
 from .prepare import plan_problem, wait_for_inputs
 from .request import Job, Pass, is_new, unfinished_job
 from .skipping_warning import budget_remedy, warn_of_large_leaves, warn_of_most_pairs
@@ -237,20 +238,24 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
     wait_for_inputs(job)
     paths = record.paths(_folder(job))
     _reserve_space(job, first)
-    return _plan_with_verdict(job, first, lambda first: first.repeat(stored, paths.findings))
+    return _plan_with_verdict(job, first, lambda first: first.repeat(stored, paths.findings), record)
 
 
-def _plan_with_verdict(job: Job, first: FirstPass, find: Callable[[FirstPass], Verdict | None]) -> Job:
+def _plan_with_verdict(
+    job: Job, first: FirstPass, find: Callable[[FirstPass], Verdict | None], record: JobRecord | None = None
+) -> Job:
     """Return the job with the verdict that ``find`` gets from ``first``, or unchanged if there is none.
 
-    Many threads, or the strips of a job that began in another budget, may leave no room for sorted inputs that seemed
-    to fit. The verdict is then found once more, with these in files.
+    Many threads, or the strips and the plan of a ``record`` from another budget, may leave no room for sorted inputs
+    that seemed to fit. The verdict is then found once more, with these in files.
     """
     verdict = find(first)
     if verdict is None:
         return job
     try:
         decided = with_verdict(job, verdict)
+        if record is not None and verdict.strip_rows and not job.request.dry_run:
+            _require_room_to_resume(decided, record)
     except BudgetError as error:
         free_bytes = job.plan.budget.memory_bytes - (error.needed_bytes - verdict.held_bytes)
         if not (first.may_spill and first.max_held_bytes is None and 0 < free_bytes < verdict.held_bytes):
@@ -258,10 +263,18 @@ def _plan_with_verdict(job: Job, first: FirstPass, find: Callable[[FirstPass], V
     else:
         logger.info("skipping leaves %.2g%% of the pairs", 100 * first.live_share(verdict))
         return _reserve_space(decided, first)
-    del verdict  # frees the sorted inputs
+    decided = job  # frees the sorted inputs
+    del verdict
     first = replace(first, max_held_bytes=free_bytes // 2)  # the other half is for stored strips, and for their rows
     _reserve_space(job, first)
     return _plan_with_verdict(job, first, find)
+
+
+def _require_room_to_resume(job: Job, record: JobRecord) -> None:
+    """Raise BudgetError if the plan of ``record`` does not fit."""
+    plan = job.plan
+    with suppress(KeyError, TypeError, ValueError, ZeroDivisionError):  # opening the job reports a damaged record
+        adopted_plan(plan.problem, plan.budget, job.request.options, job.gpu, plan.device, record)
 
 
 def _reserve_space(job: Job, first: FirstPass) -> Job:

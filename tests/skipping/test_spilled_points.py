@@ -300,7 +300,8 @@ def test_points_leave_the_memory_to_many_threads(caplog, tmp_path):
     np.testing.assert_allclose(result[...], expected, atol=1e-5)
 
 
-def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips_too(tmp_path, monkeypatch):
+@pytest.mark.parametrize("memory", ["44MiB", "60MiB"])  # in the second, a new plan fits, but that of the job does not
+def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips_too(memory, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     rng = np.random.default_rng(0)
     np.save("x.npy", rng.random((40_000, 2), "float32"))
@@ -309,7 +310,7 @@ def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips_too(
     unbroken = call(out="a.h5", options=Options(durable=True))
     with pytest.raises(cqsa.JobStopped):
         call(out="b.h5", options=Options(durable=True, max_time=1e-9))
-    np.testing.assert_array_equal(cqsa.resume("b.h5", memory="44MiB")[...], unbroken[...])
+    np.testing.assert_array_equal(cqsa.resume("b.h5", memory=memory)[...], unbroken[...])
 
 
 @pytest.mark.usefixtures("many_points")
