@@ -6,6 +6,7 @@ Its result is a ``Verdict``.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import tempfile
@@ -189,6 +190,7 @@ def _run_first_pass(job: Job, bar: ShareBar) -> Job:
     except BudgetError as error:
         logger.info("every pair is computed, because the budget is too small to skip: %s", error)
         reason = NoRoomToSkip("the budget is too small for a plan beside the sorted points or their mask")
+        clear_plan_caches()  # they hold the sorted inputs
     else:
         verdict = decided.plan.problem.skipping
         assert verdict is not None
@@ -263,11 +265,18 @@ def _plan_with_verdict(
     else:
         logger.info("skipping leaves %.2g%% of the pairs", 100 * first.live_share(verdict))
         return _reserve_space(decided, first)
-    decided = job  # frees the sorted inputs
+    decided = job
     del verdict
+    _free_sorted_inputs()
     first = replace(first, max_held_bytes=free_bytes // 2)  # the other half is for stored strips, and for their rows
     _reserve_space(job, first)
     return _plan_with_verdict(job, first, find)
+
+
+def _free_sorted_inputs() -> None:
+    """Free the inputs of a dropped verdict. The planner's caches hold them, and so may the traceback of its error."""
+    clear_plan_caches()
+    gc.collect()
 
 
 def _require_room_to_resume(job: Job, record: JobRecord) -> None:

@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import weakref
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -19,11 +20,13 @@ from support.cases.skipping_cases import cloud
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.calls import skipping
 from cqsa_arrays.engine.strips import StripKernel
 from cqsa_arrays.scoring.masking.condition import intervals_of
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping import first_pass, search_room, sorting, strips
 from cqsa_arrays.skipping.arrays import FileArray, Steps, Store
+from cqsa_arrays.skipping.sorted_copies import Copier
 from cqsa_arrays.system.platforms import host
 from cqsa_arrays.verification.partial import verify_partial
 
@@ -290,18 +293,56 @@ def test_a_killed_job_resumes_with_the_same_bits_in_any_budget():
         shutil.copytree("saved scratch", "scratch", dirs_exist_ok=True)
 
 
-def test_points_leave_the_memory_to_many_threads(caplog, tmp_path):
+@pytest.fixture
+def held_keys(monkeypatch):
+    """The list gets how many sorted keys are still alive, whenever a call sorts or decides to compute all pairs."""
+    earlier = []
+    counts = []
+    run = Copier.run
+
+    def count(*_):
+        counts.append(sum(keys() is not None for keys in earlier))
+
+    def counted(*arguments):
+        count()
+        order = run(*arguments)
+        earlier.append(weakref.ref(order.inputs.k))
+        return order
+
+    monkeypatch.setattr(Copier, "run", counted)
+    monkeypatch.setattr(skipping, "warn_of_most_pairs", count)
+    return counts
+
+
+def test_points_leave_the_memory_to_many_threads(caplog, tmp_path, held_keys):
     x, v = np.random.default_rng(0).random((2, 300_000, 2), "float32")
     call = {"score": cqsa.gaussian(0.0005), "device": "cpu", "options": Options(threads=8)}
     expected = cqsa.attention(x, x, v, **call)
     with caplog.at_level("INFO", "cqsa_arrays"):
         result = cqsa.attention(x, x, v, **call, memory="20MiB", out=tmp_path / "out.h5")
     assert "skipping leaves" in caplog.text
+    assert held_keys == [0, 0, 0]  # the second call sorts twice
     np.testing.assert_allclose(result[...], expected, atol=1e-5)
 
 
+def test_a_call_frees_its_sorted_points_before_it_computes_all_pairs(tmp_path, monkeypatch, held_keys):
+    rng = np.random.default_rng(0)
+    x = rng.random((150_000, 2), "float32")
+    v = rng.random((150_000, 4), "float32")
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(skipping, "_with_all_pairs", interrupt)
+    call = {"score": cqsa.gaussian(0.001), "device": "cpu", "options": Options(threads=8)}
+    with pytest.raises(KeyboardInterrupt):
+        cqsa.attention(x, x, v, **call, memory="14MiB", out=tmp_path / "out.h5")
+    assert len(held_keys) > 1
+    assert held_keys[-1] == 0
+
+
 @pytest.mark.parametrize("memory", ["44MiB", "60MiB"])  # in the second, a new plan fits, but that of the job does not
-def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips_too(memory, tmp_path, monkeypatch):
+def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips(memory, tmp_path, monkeypatch, held_keys):
     monkeypatch.chdir(tmp_path)
     rng = np.random.default_rng(0)
     np.save("x.npy", rng.random((40_000, 2), "float32"))
@@ -311,6 +352,7 @@ def test_a_job_resumes_in_a_budget_that_holds_its_values_but_not_its_strips_too(
     with pytest.raises(cqsa.JobStopped):
         call(out="b.h5", options=Options(durable=True, max_time=1e-9))
     np.testing.assert_array_equal(cqsa.resume("b.h5", memory=memory)[...], unbroken[...])
+    assert held_keys[-1] == 0
 
 
 @pytest.mark.usefixtures("many_points")
