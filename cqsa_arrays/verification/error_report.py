@@ -182,7 +182,7 @@ class ErrorReport(Report):
         return [
             f"  undetermined in {self.arithmetic}: {self.undetermined} of {self.rows} {self._row_noun}s; their scores"
             f" are so large that rounding them may change the result by over {100 * UNDETERMINED:g} % in any"
-            " kernel, their numbers leave the range of that type, or a pair lies where the score jumps"
+            " kernel, or their numbers leave the range of that type"
         ]
 
     @property

@@ -196,15 +196,13 @@ def test_a_step_of_a_formula_overflows():
 
 
 @pytest.mark.parametrize(("gap", "expected"), [(2**-23, "undetermined"), (-1e-3, "passed"), (1e-3, "passed")])
-def test_a_pair_at_a_jump_of_the_score_is_named_as_a_cause(gap, expected):
+def test_a_pair_at_a_jump_of_the_score_leaves_its_row_undetermined(gap, expected):
     def top_hat(squared_distance):
         return np.where(squared_distance < 1, 0.0, -np.inf)
 
     q = np.zeros((1, 1), "float32")
     k = np.float32([[0.0], [0.5], [1 + gap]])
-    report = cqsa.verify(cqsa.attention(q, k, k, score=top_hat), q, k, k, score=top_hat)
-    assert report.verdict == expected
-    assert ("where the score jumps" in str(report)) == (expected == "undetermined")
+    assert verdict(cqsa.attention, q, k, k, score=top_hat) == expected
 
 
 @pytest.mark.filterwarnings("ignore:overflow encountered in cast")
