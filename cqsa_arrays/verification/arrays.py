@@ -16,8 +16,9 @@ from ..storage.base.kept_files import keeping_only
 from ..storage.parts.sources import MAX_OPEN
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
-from .block_reading import BlockReader, block_reader
+from .block_reading import BlockReader, block_reader, read_block
 from .coverage import count_shared_nans, coverage_of
+from .empty_rows import zeroed_where_empty
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import Tolerance, row_scale, tolerance_of
 
@@ -27,14 +28,21 @@ _BLOCK_ELEMENTS = 1 << 20
 _EQUAL = Tolerance(0.0)
 
 
-def compare_arrays(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport:
-    """Return the errors of two ``comparable`` arrays. Without a ``tolerance``, that of the type of ``out`` applies."""
+def compare_arrays(
+    out: Any, reference: Any, tolerance: Tolerance | float | None, lse: tuple[Any, Any] | None = None
+) -> ErrorReport:
+    """Return the errors of two ``comparable`` arrays. Without a ``tolerance``, that of the type of ``out`` applies.
+
+    ``lse`` are their log-sum-exps, which tell the rows without weight. They count only with one number for each row.
+    """
     if tolerance is None:
         tolerance = _EQUAL if is_integer(out) and is_integer(reference) else tolerance_of(out.dtype)
     elif not isinstance(tolerance, Tolerance):
         tolerance = Tolerance(float(tolerance))
     check_shape("out", out.shape, reference.shape)
     shape = tuple(reference.shape)
+    if lse is not None and any(tuple(array.shape) != shape[:-1] for array in lse):
+        lse = None
     # A block is one index of the leading axes, and a range of the next. Only rows longer than a block are split.
     axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
     length = _BLOCK_ELEMENTS // math.prod(shape[axis + 1 :])
@@ -45,7 +53,7 @@ def compare_arrays(out: Any, reference: Any, tolerance: Tolerance | float | None
         block_reader(out, block, "out") as read_out,
         block_reader(reference, block, "reference") as read_reference,
     ):
-        return _compare_blocks(read_out, read_reference, blocks, shape, tolerance)
+        return _compare_blocks(read_out, read_reference, blocks, shape, tolerance, lse)
 
 
 def _opened_for_slices(array: Any) -> list[str]:
@@ -63,7 +71,7 @@ def is_integer(array: Any) -> bool:
 
 def _compare_blocks(
     read_out: BlockReader, read_reference: BlockReader, blocks: Iterator[tuple[Index, Range]], shape: Index,
-    tolerance: Tolerance,
+    tolerance: Tolerance, lse: tuple[Any, Any] | None,
 ) -> ErrorReport:  # fmt: skip
     """Sum up the errors block by block, and keep the worst row and the worst element."""
     error_norm = 0.0
@@ -77,6 +85,11 @@ def _compare_blocks(
         with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
             got = stored.astype(np.float64, copy=False)
             expected = stored_reference.astype(np.float64, copy=False)
+        nans += int(np.isnan(got).sum())
+        if lse is not None and (np.isnan(got).any() or np.isnan(expected).any()):
+            key = (*leading, part.slice)[: len(shape) - 1]
+            lse_blocks = np.array([read_block(array, key, "lse") for array in lse], np.float64)
+            got, expected = zeroed_where_empty(got, expected, (lse_blocks == -np.inf).all(axis=0))
         difference, mismatch = differences(got, expected)
         if tolerance is _EQUAL:  # float64 does not hold all integers
             mismatch = stored != stored_reference
@@ -85,7 +98,6 @@ def _compare_blocks(
         sizes = norms(finite(expected))
         error_norm = math.hypot(error_norm, float(norms(errors.ravel())))
         reference_norm = math.hypot(reference_norm, float(norms(sizes.ravel())))
-        nans += int(np.isnan(got).sum())
         shared_nans += count_shared_nans(got, expected)
         infs += int(np.isinf(got).sum())
         mismatches += int(mismatch.sum())

@@ -24,6 +24,7 @@ from ..planner.symmetry import SYMMETRIC
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
+from ..scoring.scores.score import Distance
 from ..storage.sources.inputs import Inputs
 from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_fields
@@ -197,7 +198,8 @@ def _check_place(
         reference = _relative_to_own_key(reference)
     # ``out`` has the dtype of the output if the rows are finished, and else that of the arithmetic.
     dtype = tolerance_dtype(out.dtype, _inputs_of(sampler).q.dtype, ANY_DEVICE)
-    return compare_rows(out, lse, reference, dtype, tolerance=tolerance, stored=out.dtype)
+    of_distances = isinstance(sampler.job.plan.problem.definition.score, Distance)
+    return compare_rows(out, lse, reference, dtype, tolerance=tolerance, stored=out.dtype, of_distances=of_distances)
 
 
 def _reference_at(sampler: LaneSampler, place: Place, rows: np.ndarray, progress: bool) -> ReferenceRows:

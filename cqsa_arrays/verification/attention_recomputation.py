@@ -83,7 +83,8 @@ def compare_recomputed_attention(
 
     def errors_of(call: Computation, out: np.ndarray, lse: np.ndarray | None) -> ErrorReport:
         precision = tolerance_dtype(dtype, call.dtype, call.device)
-        report = compare_rows(out, lse, reference_for(call.device), precision, seed=seed, stored=dtype)
+        reference = reference_for(call.device)
+        report = compare_rows(out, lse, reference, precision, seed=seed, stored=dtype, of_distances=call.has_distances)
         return out_of(report, row_count(outputs["out"]))
 
     stored_out = read_tokens(outputs["out"], chosen).astype(np.float64)

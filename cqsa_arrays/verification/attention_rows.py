@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, cast
 
 import ml_dtypes
@@ -14,6 +15,7 @@ from ..planner.sample import Expected
 from ..storage import as_numpy
 from .arrays import argmax, check_shape, comparable, differences, ratio
 from .coverage import count_shared_nans, coverage_of
+from .empty_rows import zeroed_where_empty
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import TOLERANCES, Allowance, Tolerance, allowance, before_overflow, tolerance_of
 
@@ -33,6 +35,7 @@ def compare_rows(
     seed: int | None = None,
     tolerance: float | None = None,
     stored: Any = None,
+    of_distances: bool = False,
 ) -> ErrorReport:
     """Return the errors of chosen rows, ``out`` (B, H, R, Dv) and ``lse`` (B, H, R) or None, against ``reference``.
 
@@ -42,12 +45,21 @@ def compare_rows(
     ``compare`` does.
 
     If an infinite value has a negligible weight, both its infinity and NaN pass. If its key has the score -inf, NaN and
-    the result without that key pass.
+    the result without that key pass. In a row whose log-sum-exp is -inf on both sides, 0 equals NaN. Without ``lse``,
+    that holds only for a score ``of_distances``: no other gives NaN there.
     """
     name = dtype if isinstance(dtype, str) else np.dtype(dtype).name
     limits = tolerance_of(name) if tolerance is None else Tolerance(tolerance, tolerance_of(name).lse)
     got = as_numpy(comparable(out, "out"), "out").astype(np.float64)
     check_shape("out", got.shape, reference.out.shape)
+    nans = int(np.isnan(got).sum())
+    may_be_empty = np.full(reference.lse.shape, of_distances)
+    if lse is not None:
+        lse = as_numpy(comparable(lse, "lse"), "lse").astype(np.float64)
+        check_shape("lse", lse.shape, reference.lse.shape)
+        may_be_empty = lse == -np.inf
+    got, exact = zeroed_where_empty(got, reference.out, may_be_empty & (reference.lse == -np.inf))
+    reference = replace(reference, out=exact)
     # Each element tells for itself which rule has applied, because a job may have moved between the CPU and a GPU.
     reference = reference.hiding_weightless(~np.isnan(got))
     allowed = allowance(reference, name, limits, with_scores=tolerance is None)
@@ -69,7 +81,8 @@ def compare_rows(
     # Rows that overflow explains are not determined either.
     is_right = (norms(difference) / allowed.size <= limits.row + allowed.row) & allowed.out_determined
     is_right &= lse_errors <= limits.lse + allowed.lse
-    has_overflowed = reference.range_errors.may_be_nan & np.isnan(got).all(axis=-1)
+    may_have_lost_all_keys = reference.range_errors.is_unbounded & may_be_empty & of_distances
+    has_overflowed = (reference.range_errors.may_be_nan | may_have_lost_all_keys) & np.isnan(got).all(axis=-1)
     has_overflowed |= reference.range_errors.is_unbounded & ~is_right & ~(np.isnan(got) & mismatch).any(axis=-1)
     difference[has_overflowed] = 0.0
     mismatch[has_overflowed] = False
@@ -88,7 +101,7 @@ def compare_rows(
         frobenius=ratio(float(norms(row_errors.ravel() / unit)), float(norms(row_norms.ravel() / unit))),
         worst_row=worst_row,
         worst_element=worst_element,
-        nans=int(np.isnan(got).sum()),
+        nans=nans,
         infs=int(np.isinf(got).sum()),
         mismatches=int(mismatch.sum()),
         rows=row_errors.size,
@@ -131,8 +144,6 @@ def _nearest_right_rows(
 
 def _lse_errors(lse: np.ndarray, reference: ReferenceRows, allowed: Allowance) -> np.ndarray:
     """Return the errors of the log-sum-exp, relative to max(1, abs(lse))."""
-    lse = as_numpy(comparable(lse, "lse"), "lse").astype(np.float64)
-    check_shape("lse", lse.shape, reference.lse.shape)
     errors, mismatch = differences(lse, reference.lse)
     errors = np.where(allowed.lse_determined | mismatch, errors, 0.0)
     return errors / np.maximum(1.0, np.abs(finite(reference.lse)))

@@ -26,6 +26,7 @@ from ..planner.reduction import Reduction
 from ..planner.sample import Expected, HeadChoice, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
+from ..scoring.scores.score import Distance
 from ..storage import DiskArray, TokenSource
 from ..storage.grids.patches import Patches
 from ..storage.sources.converted import RepeatedHeads
@@ -93,6 +94,11 @@ class Computation:
     def is_softmax(self) -> bool:
         """Whether it is attention or its statistics, whose bounds follow the scores of each row."""
         return self.reduction.kind in ("attention", "attention.statistics")
+
+    @property
+    def has_distances(self) -> bool:
+        """Whether the score is one of distances, for which attention gives NaN in a row without weight."""
+        return isinstance(self.attention.score, Distance)
 
     def expected(self, outputs: Inputs, rows: RowChoice, progress: bool | None = False) -> dict[str, Expected]:
         """Return the reference of the reduction. It avoids the Numba loops if these are under test."""

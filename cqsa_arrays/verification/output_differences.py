@@ -20,6 +20,7 @@ from ..system.units import counted
 from .arrays import differences, is_integer
 from .checks import coarsest, row_count
 from .coverage import count_shared_nans, coverage_of
+from .empty_rows import zeroed_where_empty
 from .error_report import ErrorReport
 from .outputs_report import OutputErrors, OutputsReport, coverage_lines_of, worst_place
 from .sources import read_exactly
@@ -129,6 +130,7 @@ class OutputPair:
 
     Integers must be equal. For the indices of ``top_k``, ``scores`` is the pair of their scores. An output named "lse"
     is a log-sum-exp: each of its elements is compared relative to max(1, abs(lse)), and all together have no limit.
+    For the output of attention, ``lse`` is the pair of its log-sum-exps, which tells the rows without weight.
     """
 
     name: str
@@ -137,6 +139,7 @@ class OutputPair:
     arithmetic: str
     tolerance: Tolerance | float | None = None
     scores: OutputPair | None = None
+    lse: OutputPair | None = None
 
     @np.errstate(all="ignore")
     def differences(self, *, max_tokens: int = 0, first_token: int = 0) -> Differences:
@@ -207,6 +210,9 @@ class OutputPair:
         parts = Range(0, tokens).split(max(1, _BLOCK_ELEMENTS // dim))
         for b, h, part in product(range(batch), range(heads), parts):
             got, other = self._read(b, h, part)
+            if self.lse is not None and (np.isnan(got).any() or np.isnan(other).any()):
+                has_no_weight = (self.lse._read(b, h, part) == -np.inf).all(axis=(0, 2))
+                got, other = zeroed_where_empty(got, other, has_no_weight)
             difference, _ = differences(got, other)
             errors = norms(difference)
             sizes = norms(finite(other))

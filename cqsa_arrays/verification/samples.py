@@ -31,7 +31,10 @@ def check_sample(
         if "lse" in outputs.named:
             lse = computation.output_rows(outputs, arrays, "lse", reference.rows)[..., 0]
         dtype = tolerance_dtype(outputs["out"].dtype, computation.dtype, computation.device)
-        report = compare_rows(out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype)
+        report = compare_rows(
+            out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype,
+            of_distances=computation.has_distances,
+        )  # fmt: skip
         return out_of(report, row_count(outputs["out"]))
 
     with releasing_idle_files([*computation.inputs.named.values(), *outputs.named.values()]):

@@ -101,7 +101,8 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
     reports: list[ErrorReport] = []
     for array, expected_array in zip(got, expected, strict=True):
         if not is_integer(array):
-            reports.append(compare_arrays(array, expected_array, tolerance))
+            lse = (got[1], expected[1]) if len(got) == 2 and not reports else None  # as in an output of attention
+            reports.append(compare_arrays(array, expected_array, tolerance, lse))
         elif _is_top_k(got) and _is_top_k(expected):
             indices = _IndicesUpToTies(got, expected, reports[0].tolerance.row)
             report = compare_arrays(indices, expected_array, None)

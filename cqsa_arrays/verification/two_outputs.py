@@ -87,7 +87,10 @@ def compare_files(
     comparison = _compare_calls(result_call, reference_call, tolerance, seed, origins)
     if given["result"].shape != given["reference"].shape:  # their layouts differ
         return comparison
-    return FirstArrayReport.of(compare_arrays(given["result"], given["reference"], tolerance), comparison)
+    lse = None
+    if result_call.reduction.kind == "attention":
+        lse = result_call.array("lse"), reference_call.array("lse")
+    return FirstArrayReport.of(compare_arrays(given["result"], given["reference"], tolerance, lse), comparison)
 
 
 def _compare_calls(
@@ -174,6 +177,8 @@ def _output_pairs(
             raise ArgumentError("reference", found, expected, "Compare outputs of the same call.")
         scores = pairs.get("scores") if name == "indices" else None
         pairs[name] = OutputPair(name, got, other, arithmetic, tolerance, scores)
+    if result.reduction.kind == "attention":
+        pairs["out"] = replace(pairs["out"], lse=pairs["lse"])
     return list(pairs.values())
 
 
