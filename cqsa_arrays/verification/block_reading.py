@@ -30,6 +30,8 @@ BlockReader = Callable[[tuple[int, ...], Range], np.ndarray]
 
 def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
     """Return ``array[key]`` on the host. Raises ArgumentError for masked elements, as netCDF4 variables may have."""
+    if isinstance(array, DiskArray):
+        return as_numpy(array.read_without_copy(key), argument)
     block = masked_slice(array, key, argument) if is_sliced(array) and not hasattr(array, "get") else array[key]
     if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
         block = block.get()

@@ -177,9 +177,9 @@ def test_prefetch_leaves_resident_memory_flat(large_file, tmp_path):
     assert in_fresh_process(_retained_by_prefetch, large_file, tmp_path) < 2 * MIB
 
 
-def test_slices_of_disk_arrays_are_known_as_maps(tmp_path):
+def test_views_of_disk_arrays_are_known_as_maps(tmp_path):
     q = open_file(qkv(tmp_path / "x.h5", normal((4, 100, 16)))).q
-    source = describe_argument(q[1:3], "q").tokens()
+    source = describe_argument(np.asarray(q, copy=False)[1:3], "q").tokens()
     assert isinstance(source, MemmapSource)
     assert source.identity["path"] == str(tmp_path / "x.h5")
     assert source.identity["offset"] == q.stored.offset + 100 * 16 * 4

@@ -14,6 +14,7 @@ import numpy as np
 
 from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError, CqsaError, one_line
+from ...system.limits import machine_bytes
 from ...system.tables import grid_drawing, html_table
 from ...system.units import format_bytes
 from .. import h5
@@ -35,6 +36,8 @@ from .stored_boxes import open_stored
 
 # A slice checks all files of an array of up to this many parts, and otherwise only those that it reads.
 MAX_PARTS_CHECKED = 256
+# A slice of a memory map is copied if it takes at most this share of the machine's memory.
+MAX_COPIED_SHARE = 0.25
 
 
 class DiskArray:
@@ -43,10 +46,11 @@ class DiskArray:
     `open` returns such arrays, and so does every operation whose ``out`` is a path. Pass one to any operation as an
     input, slice it to get a NumPy array, or read all of it with ``np.array``.
 
-    Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. If
-    the data is contiguous in one file, and its disk supports memory maps, a slice is a read-only view of such a map.
-    Otherwise it is a copy. ``np.asarray`` always copies. A contiguous array that was sliced keeps
-    its map, and with it a file descriptor and address space, until it and its views are deleted.
+    Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. A
+    slice is a copy, as in h5py. The exception is a slice of contiguous data that takes more than a quarter of the
+    memory of the machine or container: it is a read-only view of a memory map. ``np.asarray`` copies at any size, but
+    returns such a view with ``copy=False``, if the data can be mapped. A contiguous array that was sliced keeps its
+    map, and with it a file descriptor and address space, until it and its views are deleted.
 
     Pickling stores only the location of the data, so the array can be sent to any process that can read the same files.
 
@@ -58,7 +62,7 @@ class DiskArray:
 
     Reading raises StorageError if a file was removed or changed after the array was opened. For a Zarr array, only
     changes to its metadata are detected. A view that you took earlier is not protected: it shows the current contents
-    of the file, and crashes the process if the file has become shorter. Copy a slice if you need to keep it.
+    of the file, and crashes the process if the file has become shorter.
 
     Examples
     --------
@@ -131,16 +135,24 @@ class DiskArray:
     def __eq__(self, other: object) -> Any:
         if not isinstance(other, Number):
             return NotImplemented  # a NumPy array then makes the comparison
-        return self[...] == other
+        return self.read_without_copy(...) == other
 
     def __ne__(self, other: object) -> Any:
         if not isinstance(other, Number):
             return NotImplemented
-        return self[...] != other
+        return self.read_without_copy(...) != other
 
     __hash__ = object.__hash__  # defining __eq__ would remove it
 
     def __getitem__(self, key: Any) -> np.ndarray:
+        values = self.read_without_copy(key)
+        # A view would be lost when its file is written, as by np.save under the same name.
+        if _is_view(values) and values.nbytes <= MAX_COPIED_SHARE * machine_bytes():
+            return values.copy(order="K")
+        return values
+
+    def read_without_copy(self, key: Any) -> np.ndarray:
+        """Return a slice, as a read-only view of the file if possible. It is valid until the file is written."""
         try:
             return self._values(key)
         except MissingIntegersError:
@@ -199,9 +211,8 @@ class DiskArray:
         return Gatherer(self.stored, partial(self.stored.unchanged_part, inodes=not self._is_from_pickle), self.locking)
 
     def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
-        values = self[...]
-        # A view would be lost when its file is written, as by np.save under the same name.
-        if copy is None and not values.flags.writeable:
+        values = self.read_without_copy(...)
+        if copy is None and _is_view(values):
             copy = True
         return np.array(values, dtype=dtype, copy=copy)
 
@@ -327,6 +338,11 @@ class DiskArray:
         if self._is_from_pickle and not self.stored.has_parts:  # from now on, the inode on this machine counts
             self.stored = replace(self.stored, file_inode=os.stat(self.stored.path).st_ino)
             self._is_from_pickle = False
+
+
+def _is_view(values: np.ndarray | np.generic) -> bool:
+    """Whether the result of a read shows the file itself. Only its memory map is read-only."""
+    return isinstance(values, np.ndarray) and not values.flags.writeable
 
 
 def dataset_in(

@@ -154,12 +154,13 @@ def test_layout_comes_from_argument_else_attribute_else_rank(tmp_path):
     assert open_file(tmp_path / "x.h5", layout="bhnd").q.layout.name == "bhnd"
 
 
-def test_slices_of_contiguous_data_are_read_only_views_of_one_map(tmp_path):
+def test_views_of_contiguous_data_are_read_only_and_share_one_map(tmp_path):
     array = normal((4, 100, 16))
     q = open_file(qkv(tmp_path / "x.h5", array)).q
     assert type(q[1]) is np.ndarray
-    assert np.shares_memory(q[1], q[...])
-    assert not q[1].flags.writeable
+    view = np.asarray(q, copy=False)
+    assert np.shares_memory(view, np.asarray(q, copy=False))
+    assert not view.flags.writeable
     assert np.array_equal(np.asarray(q), array)
     assert np.asarray(q, "f8").dtype == np.float64
     assert (q.shape, q.ndim, len(q), q.nbytes) == (array.shape, 3, 4, array.nbytes)

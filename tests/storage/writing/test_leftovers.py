@@ -155,8 +155,7 @@ def test_asarray_copies_a_result_so_that_it_survives_its_file(out):
     result = cqsa.attention(X, X, X, out=out)
     values = np.asarray(result)
     assert values.flags.writeable
-    assert not np.shares_memory(values, result[...])
-    assert np.shares_memory(result[:5], result[...]) == (out != "out.zarr")
+    assert not np.shares_memory(values, result.read_without_copy(...))
     del result
     if out == "out.npy":
         np.save(out, values)
