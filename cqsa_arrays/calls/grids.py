@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -17,7 +17,8 @@ from ..storage import Argument, Output, TokenSource
 from ..storage.arguments.dimensions import is_generated
 from ..storage.arguments.pairing import Axis, axes_of, check_axes, check_labels
 from ..storage.base.layout import MAX_FILE_RANK, MAX_GRID_RANK
-from ..storage.coordinates.labels import WINDOW, check_column_names, comparing, first_difference
+from ..storage.coordinates.column_names import check_column_names
+from ..storage.coordinates.labels import WINDOW, comparing, first_difference
 from ..storage.grids.geometry import PatchGeometry, shape_text
 from ..storage.grids.overflow import OverflowWatch, largest_number, refuse_overflow
 from ..storage.grids.patches import Patches
@@ -227,7 +228,7 @@ def _direction(labels: Any) -> int:
     return 1 if rises > falls else -1
 
 
-def check_channel_labels(matched: Mapping[str, Argument], inputs: Inputs) -> None:
+def check_channel_labels(matched: Mapping[str, Argument], inputs: Inputs, trusts_files: Callable[[], bool]) -> None:
     """Raise ArgumentError if the names or labels of the channels of q contradict those of k.
 
     If only one of the two is patches, the vectors of the other count as one axis of channels.
@@ -238,8 +239,14 @@ def check_channel_labels(matched: Mapping[str, Argument], inputs: Inputs) -> Non
         return
     axes = _channel_axes(q, inputs.q)
     key_axes = _channel_axes(k, inputs.k)
-    if len(axes) == len(key_axes):  # otherwise some were flattened, and no axis stands for another
-        _check_axes(axes, key_axes, "q", of_channels=True)
+    if len(axes) != len(key_axes):  # some were flattened, and no axis stands for another
+        return
+    _check_axes(axes, key_axes, "q", of_channels=True)
+    for axis, key_axis in zip(axes, key_axes, strict=True):
+        if axis.name is None or key_axis.name is None:
+            continue
+        if axis.is_comparable_with(key_axis):  # unlike channels of 4 x 3 beside channels of 12
+            check_column_names(axis.labels, key_axis.labels, "q", "k", trusts_files)
 
 
 def _channel_axes(array: Argument, source: TokenSource) -> list[Axis]:
@@ -282,8 +289,6 @@ def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_cha
         if axis.name is None or key_axis.name is None:
             continue
         check_labels(axis, key_axis, argument, "k", remedy, of_features=of_channels)
-        if of_channels and axis.is_comparable_with(key_axis):  # unlike channels of 4 x 3 beside channels of 12
-            check_column_names(axis.labels, key_axis.labels, argument, "k")
 
 
 def with_grid(output: Output, inputs: Inputs, reduction: Reduction) -> Output:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -25,6 +26,7 @@ from ..storage import Argument, Layout, TokenSource, as_array, describe_argument
 from ..storage.arguments.matching import match_rows, match_transposed_mask
 from ..storage.base.layout import PAIR_INPUTS
 from ..storage.kinds.memory import memory_source
+from ..storage.parts.patterns import JOINS_AS_MATCHED
 from ..storage.sources.converted import as_given
 from ..system.earlier_releases import NO_QUIRKS, Quirks, misread_job_error
 from ..system.errors import ArgumentError
@@ -45,7 +47,7 @@ from .grids import (
 )
 from .large_integers import with_exact_distances
 from .parts import takes_call_layout
-from .request import Request, Scoring, earlier_job, unfinished_call
+from .request import Request, Scoring, earlier_job, is_new, unfinished_call
 from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.
@@ -225,7 +227,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
 
     if not stored and request.needs_matching and matched is not given:
         check_grid_labels(request.arguments, mask)
-        check_channel_labels(matched, inputs)
+        check_channel_labels(matched, inputs, partial(_trusts_columns_in_files, request))
     attention = stored or Attention(mask, score, scores.checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
 
     if inputs.q.dtype == np.float64:
@@ -255,7 +257,12 @@ def _matched(given: dict[str, Argument], request: Request) -> dict[str, Argument
         return given
     layouts = dict.fromkeys(given.keys() - PAIR_INPUTS, request.layout)
     arrays = {name: array.opened(layouts.get(name), request.options) for name, array in given.items()}
-    return match_arrays(arrays, request.layout)
+    return match_arrays(arrays, request.layout, partial(_trusts_columns_in_files, request))
+
+
+def _trusts_columns_in_files(request: Request) -> bool:
+    """Whether the columns of q and k in files may have other names: a command says so, or a job has begun with them."""
+    return JOINS_AS_MATCHED.get() or request.attention is not None or not is_new(request)
 
 
 def with_matched_parameters(request: Request) -> Request:

@@ -38,7 +38,7 @@ OVERWRITE = flag(OptionGroup.FILES, "--overwrite", "replace the output file if i
 AS_MATCHED = flag(
     OptionGroup.ADVANCED, "--as-matched",
     "join the files of each pattern in the order of their names, even if names or labels speak against that, as in"
-    " an ensemble; leave out files that lack the array",
+    " an ensemble; leave out files that lack the array; pair columns of q and k that have other names by position",
 )  # fmt: skip
 
 

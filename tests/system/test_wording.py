@@ -118,6 +118,7 @@ PYTHON_ALONE = (
     "Channels, such as the colours of an image, have no entry: name the other axes with axes=.",
     "Options(restart=True, overwrite=True)",  # map_rows has no command
     "If it holds the bits of bfloat16, add the attribute dtype='bfloat16'. Otherwise store it as floats.",
+    ", out='points.npy').",  # a command takes no list of names
     "mask=~np.isnan(k).any(axis=-1)",  # one half of an Advice
 )  # fmt: skip
 COMMAND_ALONE = (
@@ -131,6 +132,7 @@ COMMAND_ALONE = (
     # Each is the half of an Advice that only commands show.
     "pass --as-matched",
     "pass --as-matched, or use a pattern without it.",
+    "Save both with the same names. If they are in the same order, pass --as-matched.",
     "--mask and a flag for each key",
 )
 # The command does not spell warnings anew, so these give both spellings.

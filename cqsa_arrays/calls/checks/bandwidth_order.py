@@ -8,6 +8,7 @@ from ...scoring.recipes import recipe_of
 from ...scoring.scores.score import Distance
 from ...storage import TokenSource, describe_argument, unconverted
 from ...storage.arguments.parameter_labels import with_file_labels
+from ...storage.coordinates.column_names import order_without_case
 from ...storage.coordinates.labels import has_same_labels
 from ...system.errors import ArgumentError
 from ..request import Request
@@ -44,6 +45,7 @@ def _has_named_bandwidths(score: Distance, columns: Any) -> bool:
         indexes = [axis.labels for parameter in recipe.arguments["parameters"] for axis in parameter.axes]
     else:
         indexes = describe_argument(recipe.arguments["bandwidth"]).indexes
+    comparable = [labels for labels in indexes if labels is not None and len(labels) == len(columns)]
     return any(
-        labels is not None and len(labels) == len(columns) and has_same_labels(labels, columns) for labels in indexes
+        has_same_labels(labels, columns) or order_without_case(labels, columns) is not None for labels in comparable
     )

@@ -19,10 +19,16 @@ from ...scoring.recipes import Recipe, has_labels, nested_operands, recipe_of
 from ...system.errors import ArgumentError
 from ...system.wording import Advice, Choice, Phrase
 from ..base.layout import PAIR_INPUTS, Layout, parse_layout
+from ..coordinates.column_names import (
+    check_column_names,
+    check_column_order,
+    is_in_file,
+    is_reordering,
+    order_without_case,
+)
 from ..coordinates.labels import (
     are_equal,
     are_positions,
-    check_column_names,
     check_levels,
     check_positions,
     comparing,
@@ -54,6 +60,8 @@ _PARTNERS = {
 }
 # The partners of all other inputs, which have the axes of the result.
 _LIKE_RESULT = {"b": "qb", "h": "qh", "n": "qn", "d": "vd"}
+# The partners whose names are matched without regard to case.
+_COLUMNS = ("qd", "kd")
 _TRANSPOSED_PARTNERS = {"qn": "kn", "kn": "qn"}
 _REORDERING = Advice(
     "Give it the order of the input, with reindex() of pandas or xarray, or pass its .values to pair them by position.",
@@ -95,11 +103,13 @@ class _Axes:
         return "".join(reversed(backwards)) or self.letters
 
 
-def match_arrays(arrays: Mapping[str, Argument], layout: str | None) -> dict[str, Argument]:
+def match_arrays(
+    arrays: Mapping[str, Argument], layout: str | None, trusts_files: Callable[[], bool] = lambda: False
+) -> dict[str, Argument]:
     """Return the open q, k, v, mask and bias by name; those with named dimensions or labels are ``matched``.
 
     Any further arrays have the axes of the result. Raises ArgumentError if the names do not determine the token axis,
-    or if labels contradict each other.
+    or if labels contradict each other. ``trusts_files`` is that of ``check_column_names``.
     """
     layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
     axes = {name: _axes_of(array, layouts.get(name)) for name, array in arrays.items()}
@@ -110,7 +120,8 @@ def match_arrays(arrays: Mapping[str, Argument], layout: str | None) -> dict[str
             _choose_query_axes(axes["q"], axes["k"])
         _match_names(axes)
     for name in named:
-        matched[name] = arrays[name].matched(Layout(axes[name].letters), _match_labels(axes, name))
+        positions = _match_labels(axes, name, trusts_files)
+        matched[name] = arrays[name].matched(Layout(axes[name].letters), positions)
     if "k" in named and arrays["v"].given is not None:
         # If the heads or batch entries of k were reordered, those of v must have followed.
         reordered = set(matched["k"].positions or ()) & set("bh")
@@ -333,7 +344,7 @@ def _aligned(array: Argument, partners: tuple[str, ...], axes: Mapping[str, _Axe
         _compare_with_values(labels, argument, partner, axes)
         name = partner[0]
         letter = partner[1]
-        if letter != "n" and _yields_to_keys(labels, axes[name].labels_of(letter), axes["k"].labels_of(letter)):
+        if letter != "n" and _yields_to_keys(labels, partner, axes):
             name = "k"  # q and k share all axes but the tokens
         # If the partner is from xarray or a file, the default index of pandas gives positions, not labels.
         if is_frame(array.given) and axes[name].names and are_positions(labels):
@@ -344,13 +355,15 @@ def _aligned(array: Argument, partners: tuple[str, ...], axes: Mapping[str, _Axe
     return values
 
 
-def _yields_to_keys(labels: Any, query_labels: Any, key_labels: Any) -> bool:
+def _yields_to_keys(labels: Any, partner: str, axes: Mapping[str, _Axes]) -> bool:
     """Whether a parameter with these ``labels`` follows k, because only k has labels that can reorder it."""
-    if query_labels is None:
+    name, letter = partner
+    wanted = axes[name].labels_of(letter)
+    if wanted is None:
         return True
-    if permutation(labels, query_labels) is not None:
+    if _order_by_labels(labels, wanted, partner) is not None:
         return False
-    return permutation(labels, key_labels) is not None
+    return _order_by_labels(labels, axes["k"].labels_of(letter), partner) is not None
 
 
 def _axes_of(described: Argument, layout: str | Layout | None) -> _Axes:
@@ -470,7 +483,9 @@ def _has_token_labels(pairs: _Axes, rows: _Axes, columns: _Axes) -> bool:
     return all(permutation(pairs.labels_of(letter), side.labels_of("n")) is not None for letter, side in sides)
 
 
-def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndarray]:
+def _match_labels(
+    axes: Mapping[str, _Axes], argument: str, trusts_files: Callable[[], bool] = lambda: False
+) -> dict[str, np.ndarray]:
     """Return, by letter, the indices that give the axes of ``argument`` the order of their partners.
 
     Updates its labels to the new order, because later inputs are matched to them.
@@ -481,14 +496,16 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
         labels = input_axes.labels_of(letter)
         _compare_with_values(labels, argument, partner, axes)
         wanted = axes[partner[0]].labels_of(partner[1])
-        indices = _reordering(labels, wanted, argument, partner)
+        indices = _reordering(labels, wanted, argument, partner, trusts_files)
         if indices is not None:
             positions[letter] = indices
             input_axes.labels[input_axes.letters.index(letter)] = wanted
     return positions
 
 
-def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
+def _reordering(
+    labels: Any, wanted: Any, argument: str, partner: str, trusts_files: Callable[[], bool] = lambda: False
+) -> np.ndarray | None:
     """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
     if labels is None or wanted is None or len(labels) != len(wanted):
         return None
@@ -496,9 +513,22 @@ def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.nda
         check_levels(labels, wanted, argument, partner[:-1])
         if first_difference(labels, wanted) is None:
             return None
-        indices = permutation(labels, wanted)
-        if indices is None:
-            check_positions(labels, wanted, argument, partner[:-1], of_features=partner[-1] == "d")
-            if (argument, partner) == ("k", "qd"):
-                check_column_names(labels, wanted, "k", "q")
-    return indices
+        indices = _order_by_labels(labels, wanted, partner)
+        if indices is not None:
+            return indices if is_reordering(indices) else None
+        check_positions(labels, wanted, argument, partner[:-1], of_features=partner[-1] == "d")
+        if partner in _COLUMNS:
+            check_column_order(labels, wanted, argument, partner[:-1])
+        if (argument, partner) == ("k", "qd"):
+            check_column_names(labels, wanted, "k", "q", trusts_files)
+    return None
+
+
+def _order_by_labels(labels: Any, wanted: Any, partner: str) -> np.ndarray | None:
+    """Return the ``permutation`` of two indexes, or else that of the names of columns without their case."""
+    indices = permutation(labels, wanted)
+    if indices is not None or partner not in _COLUMNS:
+        return indices
+    if labels is None or wanted is None or is_in_file(labels, wanted):
+        return None
+    return order_without_case(labels, wanted)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from ...system.errors import ArgumentError
 from ...system.wording import Phrase
+from ..coordinates.column_names import check_column_order
 from ..coordinates.labels import advice_for_default_index, are_positions, check_levels, check_positions, comparing
 from ..kinds.describe import describe_argument
 from .dimensions import is_generated
@@ -50,6 +51,8 @@ def check_labels(
         with comparing(argument, partner):
             check_levels(axis.labels, partner_axis.labels, argument, partner)
             check_positions(axis.labels, partner_axis.labels, argument, partner, of_features=of_features)
+            if of_features:
+                check_column_order(axis.labels, partner_axis.labels, argument, partner)
     except ArgumentError as error:
         remedy = advice_for_default_index(axis.labels, partner_axis.labels) or remedy
         raise error.with_remedy(remedy or error.remedy) from None

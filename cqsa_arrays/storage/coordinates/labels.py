@@ -190,21 +190,6 @@ def advice_for_default_index(labels: Any, wanted: Any) -> str:
     return "If both are in the same order, pass the .values of the one that has the default index (0, 1, 2, ...)."
 
 
-def check_column_names(labels: Any, wanted: Any, argument: str, partner: str) -> None:
-    """Raise ArgumentError if the columns of q and k have text names in pandas or xarray, which differ as sets."""
-    for index in (labels, wanted):
-        if isinstance(index, StoredLabels):
-            return
-        names = np.ravel(np.array(list(index), object))  # of all levels
-        if not all(isinstance(name, (str, bytes)) for name in names):
-            return
-    if not has_same_labels(labels, wanted):
-        found, expected = first_unequal_labels(labels, wanted) or ("", "")
-        sentence = f"its columns {found} have other names than those of {partner}, {expected}"
-        remedy = "Give both the same names. If they are in the same order, you can pass its .values instead."
-        raise ArgumentError(argument, f"the columns {found}", f"those of {partner}", remedy, sentence=sentence)
-
-
 def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> None:
     """Log the ``position_remark`` of two axes, or raise its error."""
     remark = position_remark(labels, wanted, argument, partner, of_features=of_features)
@@ -361,8 +346,14 @@ def _preview(labels: np.ndarray, index: int, offset: int) -> str:
 
 def has_same_labels(labels: Any, wanted: Any) -> bool:
     """Whether two short axes have the same labels, in any order."""
+    actual, expected = as_lists(labels, wanted)
+    return set(actual) == set(expected)
+
+
+def as_lists(labels: Any, wanted: Any) -> tuple[list[Any], list[Any]]:
+    """Return all labels of two short axes, in types that can be compared."""
     actual, expected = _read(labels, wanted, [Range(0, len(labels))])
-    return set(actual.tolist()) == set(expected.tolist())
+    return actual.tolist(), expected.tolist()
 
 
 def _read(labels: Any, wanted: Any, windows: list[Range], shift: int = 0) -> tuple[np.ndarray, np.ndarray]:
