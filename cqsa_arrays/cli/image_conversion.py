@@ -23,6 +23,7 @@ from ..storage.images.opening import format_to_read, open_image, open_stack
 from ..storage.images.reordering import Reordering
 from ..storage.opening.references import parse_reference
 from ..storage.parts.patterns import JOINS_AS_MATCHED, is_pattern, matches, other_order
+from ..storage.parts.shards import missing_shard
 from ..storage.sources.stored_array import GridAxes
 from ..storage.writing.creation import FLAT_FORMATS, extension_of, is_netcdf_name
 from ..system.disks import absolute_path, require_free_space
@@ -103,15 +104,24 @@ def _open(files: ImageFiles, series: SeriesChoice, stack: ExitStack) -> Image:
         image_format = format_to_read(files.source)
         assert image_format is not None
         return open_image(files.source, image_format, stack, series)
+    if not JOINS_AS_MATCHED.get():
+        _check_names(files)
+    return open_stack(files.paths, series)
+
+
+def _check_names(files: ImageFiles) -> None:
+    """Raise ArgumentError if the names of the slices show that one is missing, or leave their order in doubt."""
+    flaw = missing_shard(files.source, files.paths)
+    if flaw is not None:
+        raise ArgumentError("source", *flaw)
     other = other_order(files.paths)
-    if other is not None and not JOINS_AS_MATCHED.get():
+    if other is not None:
         sentence = f"the order of the files is unclear. {other}"
         remedy = (
             "If the first order is right, pass --as-matched. Rename them otherwise, or make links to them, with the"
             " numbers 000, 001 and so on in the right order."
         )
         raise ArgumentError("source", f"the pattern {files.source}", "files in one order", remedy, sentence=sentence)
-    return open_stack(files.paths, series)
 
 
 def _fill_attribute(image: Image, out: str) -> dict[str, object]:

@@ -88,7 +88,11 @@ def refuse_file_names(values: Any, argument: str) -> None:
     if not len(values) or not all(isinstance(value, (str, os.PathLike)) for value in values):
         return
     if isinstance(values[0], os.PathLike) or names_files(values[0]):
-        remedy = f"To join these files along their tokens, pass cqsa.open({argument}), or a pattern that matches them."
+        remedy = (
+            f"If each has some of the tokens, pass cqsa.open({argument}), or a pattern that matches them. If each is a"
+            " column, as x, y and z are, join them within the memory budget, and pass the result:"
+            f" cqsa.map_rows(lambda *columns: np.column_stack(columns), *{argument}, out='points.npy')."
+        )
         sentence = "it is a list of file names, not an array"
         raise ArgumentError(argument, "a list of file names", "one array", remedy, sentence=sentence)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -23,6 +24,7 @@ from ..lookup.joining import joined
 from ..parts.bounds import with_unit_of_bounds
 from ..parts.outputs import UNWANTED_MATCH_ADVICE, is_made_from, is_result, with_results_marked
 from ..parts.patterns import JOINS_AS_MATCHED, fixed_folder, incomplete_folders, is_pattern, matches
+from ..parts.shards import missing_shard
 from ..sources.stored_array import JOINED, VIRTUAL, WHOLE_FILE, Flaw, StoredArray, refuse_reversed_array
 from ..zarr import store as zarr_store
 from .disk_array import DiskArray, dataset_in
@@ -112,6 +114,7 @@ class Opener(NamedTuple):
             patterns.append(place.pattern or pattern)
         if any(patterns):
             parts = with_unwanted_matches_marked(parts, patterns, self.locking)
+            parts = _with_missing_shards_marked(parts, patterns)
         parts = [with_unit_of_bounds(part, self.locking) for part in parts]
         array = joined(parts, absolute_path(folder), pattern, self.argument, is_grid=self.layout is TOKENS_FIRST)
         return DiskArray(replace(array, has_given_layout=isinstance(self.layout, str)), self.locking)
@@ -288,6 +291,20 @@ def _with_repeats_marked(parts: Sequence[StoredArray], patterns: Sequence[str]) 
                 found = f"the part {name}, which leads to the same data as {other}"
                 flaw = Flaw(found, "a pattern that matches each array once", UNWANTED_MATCH_ADVICE)
                 marked[number] = replace(part, flaw=flaw)
+    return marked
+
+
+def _with_missing_shards_marked(parts: Sequence[StoredArray], patterns: Sequence[str]) -> list[StoredArray]:
+    """Return ``parts``, with a flaw in the first match of each pattern that lacks a shard."""
+    numbers_by_pattern: dict[str, list[int]] = defaultdict(list)
+    for number, (part, pattern) in enumerate(zip(parts, patterns, strict=True)):
+        if part.matched_name:
+            numbers_by_pattern[pattern].append(number)
+    marked = list(parts)
+    for pattern, numbers in numbers_by_pattern.items():
+        flaw = missing_shard(pattern, (parts[number].matched_name for number in numbers))
+        if flaw is not None:
+            marked[numbers[0]] = replace(parts[numbers[0]], flaw=flaw)
     return marked
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -12,7 +13,10 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 JOINS_AS_MATCHED: ContextVar[bool] = ContextVar("joins_as_matched", default=False)
-"""Whether a pattern stands for the list of its matches. Commands take no lists, so their option sets it."""
+"""Whether a pattern stands for the list of its matches, and columns in files may have other names.
+
+Commands take neither lists nor plain values, so their option sets it.
+"""
 
 _WILDCARD = re.compile(r"[*?]|\[.+\]")
 _NUMBER = re.compile(r"([0-9]+)")
@@ -23,6 +27,11 @@ _DECIMAL = re.compile(r"((?:(?<![^_=/-])-)?(?:(?<![0-9]\.)[0-9]+\.[0-9]+(?!\.?[0
 _SIGN_OR_POINT = re.compile(r"(?<![^_=/-])-[0-9]|[0-9]\.[0-9]")
 _YEAR = re.compile(r"(?<![0-9])(?:1[6-9]|2[0-3])[0-9]{2}(?![0-9])")
 _LAST_DAY = re.compile(r"(?<![a-z0-9])[0-9]{1,2}[-_. ]?$", re.IGNORECASE)
+_SEPARATED_DATE = re.compile(
+    r"(?<![0-9])(?P<first>[0-9]{1,2})(?P<separator>[-_. /])(?P<second>[0-9]{1,2})"
+    r"(?P=separator)(?P<year>[0-9]{4})(?![0-9])"
+)
+_COMPACT_DATE = re.compile(r"(?<![0-9])(?P<first>[0-9]{2})(?P<second>[0-9]{2})(?P<year>[0-9]{4})(?![0-9])")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _MONTH = re.compile(
     r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z])))"  # the beginning of a word, also in sstJan
@@ -147,6 +156,7 @@ def _readings(files: Sequence[str]) -> Iterator[_Reading]:
     months = {month[:3].lower() for name in names for month in _MONTH.findall(name)}
     if len(months) > 1 and all(map(_MONTH.search, names)):  # one such word alone may mean anything, as "dec" does
         yield _Reading("months", _keys_of_months(names))
+    yield from _readings_of_dates(names)
     counts = [int(digits[0], 16) for digits in map(_HEXADECIMAL.match, middles) if digits]
     if len(counts) == len(files) and max(counts) - min(counts) < len(files):
         yield _Reading("hexadecimal numbers", counts)
@@ -168,6 +178,65 @@ def _keys_of_months(names: Sequence[str]) -> list[Any]:
         months = [_MONTHS.index(month[:3].lower()) for month in _MONTH.findall(name)]
         keys.append((series.setdefault(before, len(series)), years, months, position))
     return keys
+
+
+class _Date(NamedTuple):
+    year: int
+    month: int
+    day: int
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether it may be a date in any calendar: that of a climate model has February 30."""
+        return _YEAR.fullmatch(str(self.year)) is not None and 1 <= self.month <= 12 and 1 <= self.day <= 31
+
+
+def _readings_of_dates(names: Sequence[str]) -> Iterator[_Reading]:
+    """Yield a reading if names with the year last are out of order, whether their day or their month is first.
+
+    Names are one series if the same text precedes their dates. A series keeps its places among the other names.
+    """
+    series: dict[str, dict[int, re.Match[str]]] = defaultdict(dict)
+    for position, name in enumerate(names):
+        match = _date_with_year_last(name)
+        if match is not None:
+            series[name[: match.start()]][position] = match
+    keys = list(range(len(names)))
+    reading = None
+    for match_by_position in series.values():
+        positions = list(match_by_position)
+        orders = _orders_of_dates(match_by_position)
+        if not orders or positions in orders.values():
+            continue
+        reading, order = next(iter(orders.items()))
+        for position, place in zip(order, positions, strict=True):
+            keys[position] = place
+    if reading is not None:
+        yield _Reading(reading, keys)
+
+
+def _date_with_year_last(name: str) -> re.Match[str] | None:
+    """Find the first digits that have the form of such a date."""
+    match = _SEPARATED_DATE.search(name)
+    if match is None:
+        return _COMPACT_DATE.search(name)
+    before = name[: match.start()]
+    follows_year = before.endswith(match["separator"]) and _YEAR.fullmatch(before, len(before) - 5, len(before) - 1)
+    return None if follows_year else match  # 2024_01_31_1800 ends in a time
+
+
+def _orders_of_dates(match_by_position: dict[int, re.Match[str]]) -> dict[str, list[int]]:
+    """Return the positions in the order of time, for each reading in which all matches are dates."""
+    orders = {}
+    readings = {"dates with the day first": ("second", "first"), "dates with the month first": ("first", "second")}
+    for reading, (month, day) in readings.items():
+        dates = {
+            position: _Date(int(match["year"]), int(match[month]), int(match[day]))
+            for position, match in match_by_position.items()
+        }
+        if all(date.is_valid for date in dates.values()):
+            orders[reading] = sorted(dates, key=dates.__getitem__)
+    return orders
 
 
 def _may_be_counters(texts: Sequence[str]) -> bool:

@@ -148,6 +148,12 @@ def test_slices_in_a_doubtful_order_are_refused_until_they_are_renamed(capsys):
     assert_same(copy_of("z*.tif"), VOLUME[:2])
 
 
+def test_a_missing_slice_of_a_stated_number_is_refused(capsys):
+    for number in (1, 3):
+        tifffile.imwrite(f"z{number}-of-3.tif", VOLUME[0])
+    assert "without shard 2 of 3" in refusal(capsys, "z*.tif")
+
+
 # ---- patterns
 
 

@@ -15,6 +15,7 @@ from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
+from cqsa_arrays.storage.opening import named
 from cqsa_arrays.storage.parts import agreement
 from cqsa_arrays.storage.parts.patterns import natural_order, other_order
 
@@ -42,6 +43,20 @@ def folder(tmp_path, monkeypatch):
         (["t-1.npy", "t0.npy", "t1.npy"], "signs"),
         (["site_jan.nc", "site_feb.nc"], "months"),
         (["April-2021.nc", "December-2020.nc"], "months"),
+        (["d_31-01-2024.nc", "d_01-02-2024.nc"], "day first"),
+        (["d_12-31-2023.nc", "d_01-01-2024.nc"], "month first"),
+        (["1.12.2023.nc", "1.1.2024.nc"], "day first"),
+        (["31012024_1200.nc", "01022024_0000.nc"], "day first"),
+        (["31/01/2024/x.nc", "01/02/2024/x.nc"], "day first"),
+        (["a_01_01_2024.nc", "b_31_01_2024.nc", "b_01_02_2024.nc", "notes.nc"], "day first"),
+        (["d_01-02-2024.nc", "d_02-01-2024.nc"], None),
+        (["d_01-31-2024.nc", "d_02-01-2024.nc"], None),
+        ([f"{site}_{day}-01-2024.nc" for site in "ab" for day in (30, 31)], None),
+        (["1_31-01-2024.nc", "2_01-02-2024.nc"], None),
+        (["2023/31-12-2023.nc", "2024/01-01-2024.nc"], None),
+        ([f"2024_01_{day:02}_{hour}00.nc" for day in (1, 2) for hour in (18, 21)], None),
+        ([f"tile_{row}_{column}_{year}.nc" for row in (0, 1) for column in (0, 1) for year in (2020, 2021)], None),
+        ([f"{day:%Y%m%d}.nc" for day in pd.date_range("2012-12-20", periods=50)], None),
         ([f"shard-{n}.npy" for n in range(120)], None),
         ([f"shard-{n:05}-of-00120.npy" for n in range(120)], None),
         ([f"snap.{n}.h5" for n in range(12)], None),
@@ -72,6 +87,7 @@ def test_names_with_a_second_order_are_recognized(names, reading):
         ["0.25", "0.5", "0.75"],
         ["-2", "-1", "0", "1"],
         ["jan", "feb", "mar"],
+        ["30-01-2024", "31-01-2024", "01-02-2024"],
         [f"{number:02x}" for number in range(8, 12)],
     ],
 )
@@ -94,6 +110,21 @@ def test_a_doubtful_order_is_refused_with_the_list_that_is_meant(names):
     assert np.array_equal(advised, X)
 
 
+@pytest.mark.parametrize("form", ["%d-%m-%Y", "%m_%d_%Y", "%d.%m.%Y", "%d%m%Y", "%m%d%Y"])
+def test_random_dates_with_the_year_last_are_refused_only_if_they_are_out_of_order(form):
+    rng = np.random.default_rng(0)
+    verdicts = set()
+    for _ in range(100):
+        offsets = np.unique([0, *rng.integers(0, rng.choice([15, 100, 800]), 3)])
+        days = pd.Timestamp("2023-01-13") + pd.to_timedelta(offsets, "D")  # only one reading has a 13th
+        in_time = [f"d_{day:{form}}.npy" for day in days]
+        by_name = sorted(in_time, key=natural_order)
+        other = other_order(by_name)
+        assert (by_name if other is None else other.files) == in_time
+        verdicts.add(other is None)
+    assert verdicts == {False, True}
+
+
 def test_names_that_are_hashes_are_joined(caplog):
     names = sorted((f"{hashlib.sha256(bytes(size)).hexdigest()[:12]}.npy" for size in range(8)), key=natural_order)
     assert not other_order(names).is_likely
@@ -103,12 +134,16 @@ def test_names_that_are_hashes_are_joined(caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize("cause", ["order", "link", "result", "no array", "no folder"])
+@pytest.mark.parametrize("cause", ["order", "shard", "link", "result", "no array", "no folder"])
 def test_a_command_takes_a_refused_pattern_as_matched(cause, capsys):
     expected = X
     if cause == "order":
         np.save("part-1.2.npy", X[:10])
         np.save("part-1.10.npy", X[10:])
+        pattern = "part-*.npy"
+    elif cause == "shard":
+        np.save("part-1-of-3.npy", X[:10])
+        np.save("part-3-of-3.npy", X[10:])
         pattern = "part-*.npy"
     elif cause in ("link", "result"):
         pattern = save_parts(X, (10, 14), "npy")
@@ -132,14 +167,15 @@ def test_a_command_takes_a_refused_pattern_as_matched(cause, capsys):
         cqsa.open(pattern)[0]
 
 
+@pytest.mark.parametrize("names", [["x_1.2.npy", "x_1.10.npy"], ["x_1-of-3.npy", "x_3-of-3.npy"]])
 @pytest.mark.parametrize("way", ["resume", "list", "command"])
-def test_a_job_that_has_begun_in_a_doubtful_order_goes_on(way, monkeypatch, capsys):
-    names = ["x_1.2.npy", "x_1.10.npy"]
+def test_a_job_that_has_begun_with_doubtful_names_goes_on(way, names, monkeypatch, capsys):
     for name, part in zip(names, np.split(X, 2), strict=True):
         np.save(name, part)
     command = ["attend", "--q", "x_*.npy", "--k", "x_*.npy", "--v", "x_*.npy", "-o", "out.h5"]
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(agreement, "other_order", lambda names: None)
+        earlier_release.setattr(named, "missing_shard", lambda pattern, files: None)
         assert run_without_trial(capsys, *command, "--prepare").code == 0
     if way == "resume":
         cqsa.resume("out.h5")
@@ -305,6 +341,18 @@ def test_names_in_place_of_an_array_lead_to_open(kind):
     assert np.array_equal(cqsa.open(pd.Series(names)), X)
     with pytest.raises(ArgumentError, match="the name of a file"):
         cqsa.open(X)
+
+
+def test_the_advice_for_separate_columns_joins_them():
+    with h5py.File("cloud.h5", "w") as file:
+        for axis, column in zip("xyz", X.T, strict=False):
+            file[axis] = column
+    names = [f"cloud.h5:/{axis}" for axis in "xyz"]
+    with pytest.raises(ArgumentError, match="a list of file names") as refusal:
+        cqsa.log_sum_exp(names, names)
+    points = eval(re.search(r"cqsa\.map_rows\(.*\)", str(refusal.value))[0], {"cqsa": cqsa, "np": np, "q": names})
+    assert np.array_equal(points, X[:, :3])
+    assert cqsa.log_sum_exp(points, points).shape == (len(X),)
 
 
 def truncate(path):

@@ -123,6 +123,15 @@ def test_labels_that_show_no_other_order_are_accepted(times, caplog):
     assert not caplog.text
 
 
+def test_labels_confirm_the_order_of_dates_with_the_year_last():
+    dates = ["01-02-2024", "30-01-2024", "31-01-2024"]
+    save(thirds(SERIES), dates)
+    assert attend(PATTERN) == pytest.approx(attend(SERIES.values))
+    save(thirds(SERIES.drop_vars("time")), dates)
+    with pytest.raises(ArgumentError, match="dates with the day first"):
+        attend(PATTERN)
+
+
 def test_a_list_orders_its_items_but_not_the_matches_of_each():
     first, second, third = thirds(SERIES)
     save([first, second, third], ["a1", "a2", "b1"])
