@@ -31,10 +31,16 @@ def test_the_weekly_workflow_tests_the_libraries():
     assert set(matrix("environment", "weekly")) == {"newest", "lowest", "conda", "frameworks", "campaigns"}
 
 
-def test_the_package_tox_and_the_workflows_name_one_python():
+def test_the_package_names_every_python_from_the_oldest_on():
+    [oldest] = re.findall(r'python_requires=">=3\.(\d+)"', text_of("setup.py"))
+    newest = text_of(".python-version").strip().removeprefix("3.")
+    named = re.findall(r"Python :: 3\.(\d+)", text_of("setup.py"))
+    assert list(map(int, named)) == list(range(int(oldest), int(newest) + 1))
+    assert f'target-version = "py3{oldest}"' in text_of("pyproject.toml")
+
+
+def test_tox_and_the_workflows_name_one_python():
     version = text_of(".python-version").strip()
-    assert re.findall(r'python_requires=">=(.*)"', text_of("setup.py")) == [version]
-    assert re.findall(r"Python :: (3\.\d+)", text_of("setup.py")) == [version]
     assert re.findall(r"^basepython = python(.*)$", text_of("tox.ini"), re.MULTILINE) == [version]
     for workflow in ("ci", "weekly"):
         settings = re.findall(r"python-version.*", text_of(f".github/workflows/{workflow}.yml"))
