@@ -22,11 +22,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, readme, tests, slow, native, posix, docs, mock, compilers]
+        stage: [lint, readme, tests, slow, native, posix, docs, oldest_python, mock, compilers]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        if: matrix.stage == 'oldest_python'
+        with:
+          python-version: "3.12"
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
@@ -53,6 +57,11 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      - run: pip install ".[plot]" && cqsa demo
-      - run: pip install ".[test]" && pytest
-      - run: pytest tests/api tests/calls tests/cli
+      - run: python3.14 -m venv .venv && . .venv/bin/activate && pip install ".[plot]" && cqsa demo
+        if: runner.os != 'Windows'
+      - run: python3.14 -m venv .venv && . .venv/bin/activate && pip install ".[test]" && pytest
+        if: runner.os != 'Windows'
+      # Windows has other names for Python and for the folders of an environment.
+      - run: python -m venv .venv && . .venv/Scripts/activate && pip install ".[test]" && cqsa demo && pytest
+        if: runner.os == 'Windows'
+      - run: . .venv/*/activate && pytest tests/api tests/calls tests/cli

@@ -24,7 +24,7 @@ def test_the_workflow_runs_every_stage():
 
 def test_the_workflow_runs_the_commands_of_the_readme():
     commands = re.findall(r"^```sh\n(.*)\n```$", text_of("README.md"), re.MULTILINE)
-    assert re.findall(r"- run: (pip .*)", text_of(".github/workflows/ci.yml")) == commands
+    assert re.findall(r"- run: (python3.*)", text_of(".github/workflows/ci.yml")) == commands
 
 
 def test_the_weekly_workflow_tests_the_libraries():
@@ -37,13 +37,14 @@ def test_the_package_names_every_python_from_the_oldest_on():
     named = re.findall(r"Python :: 3\.(\d+)", text_of("setup.py"))
     assert list(map(int, named)) == list(range(int(oldest), int(newest) + 1))
     assert f'target-version = "py3{oldest}"' in text_of("pyproject.toml")
+    assert re.findall(r'python-version: "(.*)"', text_of(".github/workflows/ci.yml")) == [f"3.{oldest}"]
 
 
 def test_tox_and_the_workflows_name_one_python():
     version = text_of(".python-version").strip()
     assert re.findall(r"^basepython = python(.*)$", text_of("tox.ini"), re.MULTILINE) == [version]
     for workflow in ("ci", "weekly"):
-        settings = re.findall(r"python-version.*", text_of(f".github/workflows/{workflow}.yml"))
+        settings = re.findall(r"python-version-file.*", text_of(f".github/workflows/{workflow}.yml"))
         assert set(settings) == {"python-version-file: .python-version"}
 
 
