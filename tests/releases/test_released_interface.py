@@ -89,6 +89,7 @@ def test_the_next_release_pins_only_what_the_reference_lists():
     "ebf2623",
     "07c8cddf",
     "28958d4d",
+    "f8de3c24",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):

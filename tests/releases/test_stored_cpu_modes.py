@@ -37,6 +37,7 @@ def mode_of(file):
     "ebf2623",
     "07c8cddf",
     "28958d4d",
+    "f8de3c24",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_resume_and_verify(unpack, capsys, release, name):

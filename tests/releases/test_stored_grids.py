@@ -28,6 +28,7 @@ JOBS_BY_RELEASE = {
     "ebf2623": JOBS,
     "07c8cddf": JOBS,
     "28958d4d": JOBS,
+    "f8de3c24": JOBS,
 }
 EVERY_JOB = [
     pytest.param(release, name, marks=marks_of(release)) for release, jobs in JOBS_BY_RELEASE.items() for name in jobs

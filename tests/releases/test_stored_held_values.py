@@ -17,7 +17,9 @@ def test_the_same_values_have_the_released_hash(unpack):
     assert describe("out.h5.part").attributes[HELD_VALUES_HASH] == plain_values_hash(function_with("first"))
 
 
-@pytest.mark.parametrize(("release", "version"), [("83d580b8", "0.10.4"), ("28958d4d", "0.11.0")])
+@pytest.mark.parametrize(
+    ("release", "version"), [("83d580b8", "0.10.4"), ("28958d4d", "0.11.0"), ("f8de3c24", "0.12.0")]
+)
 def test_the_released_call_continues_its_job_only_with_the_same_values(unpack, release, version):
     if this_instruction_set() != "avx2":
         pytest.skip("jobs and plans belong to an instruction set")

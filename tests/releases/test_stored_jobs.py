@@ -40,6 +40,7 @@ SAME_BITS = {
     "ebf2623",
     "07c8cddf",
     "28958d4d",
+    "f8de3c24",
 }
 RESUME = ["resume", "out.h5", "--quiet"]
 every_job = pytest.mark.parametrize(

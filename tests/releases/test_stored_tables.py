@@ -1,4 +1,4 @@
-"""Jobs and outputs of 0.10.9 list the numbers of tables. Those of 0.11.0 hold them as Base64, or in binary."""
+"""Jobs and outputs of 0.10.9 list the numbers of tables. Later ones hold them as Base64, or in binary."""
 
 import numpy as np
 import pytest
@@ -19,6 +19,8 @@ ARCHIVES = [
     ("07c8cddf-tables", 0),
     ("28958d4d-tables", binary_tables.MAX_TEXT_BYTES),
     ("28958d4d-binary-tables", 0),
+    ("f8de3c24-tables", binary_tables.MAX_TEXT_BYTES),
+    ("f8de3c24-binary-tables", 0),
 ]
 OTHERS = {"score": {"score": score(WIDTHS[::-1])}, "mask": {"mask": mask(RESIDUES[::-1])}}
 each_job = pytest.mark.parametrize("name", JOBS)
