@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from ...engine import Inputs
 from ...storage import LAYOUTS, Layout, Shape4
+from ...storage.kinds.memory import joining_advice
 from ...system.errors import ArgumentError
 from ...system.units import counted
 from ...system.wording import Choice, Phrase, joined_words
@@ -28,7 +29,7 @@ def check_shapes(request: Request, inputs: Inputs, max_dim: int) -> None:
         return
     given = {name: inputs.given_shape(name) for name in "qkv" if name in inputs.named}
     for name, shape in given.items():
-        _check_lengths(inputs, name, shape, max_dim)
+        _check_lengths(request, inputs, name, shape, max_dim)
     _refuse_single_vector(request, inputs)
     _check_shared_axes(request, inputs, given)
 
@@ -50,7 +51,7 @@ def _length_text(axis: int, length: int) -> str:
     return counted(length, "head" if axis == HEADS else "token")
 
 
-def _check_lengths(inputs: Inputs, name: str, given_shape: tuple[int, ...], max_dim: int) -> None:
+def _check_lengths(request: Request, inputs: Inputs, name: str, given_shape: tuple[int, ...], max_dim: int) -> None:
     """Raise ArgumentError if the input ``name`` has an empty axis, or vectors longer than ``max_dim``."""
     source = inputs[name]
     if 0 in source.shape:
@@ -65,7 +66,8 @@ def _check_lengths(inputs: Inputs, name: str, given_shape: tuple[int, ...], max_
     elif "v" in inputs.named:
         remedy = "Split the vectors if they are joined heads, or project q and k to fewer dimensions."
     if len(given_shape) == 2 and source.shape[TOKENS] <= max_dim:
-        remedy += transposing_hint(source, name)
+        is_list = isinstance(request.argument(name).given, (list, tuple))  # it has no .T
+        remedy += f" {joining_advice(name)}" if is_list else transposing_hint(source, name)
     sentence = f"its vectors have length {dim}, but the limit is {max_dim} (shape {given_shape})"
     raise ArgumentError(name, _length_text(DIM, dim), f"a length of at most {max_dim}", remedy, sentence=sentence)
 

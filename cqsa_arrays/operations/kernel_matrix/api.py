@@ -283,7 +283,8 @@ def _points(request: Request, name: str) -> Any:
 def _with_own_name(error: ArgumentError) -> ArgumentError:
     """Return an error about q or k as one about x or y, also in the code that it advises."""
     name = _NAMES[error.argument]
-    in_code = rf"(?<=[ (]){error.argument}(?=\)|\[|\.\w+\()"  # f(q), q[...] and q.f(), but no file "q.h5"
+    # f(q), q[...], q.f() and *q, but no file "q.h5"
+    in_code = rf"(?<=[ (]){error.argument}(?=\)|\[|\.\w+\()|(?<= \*){error.argument}(?=,)"
     return error.renamed(name).with_remedy(re.sub(in_code, name, error.remedy))
 
 

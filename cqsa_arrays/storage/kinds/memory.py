@@ -88,13 +88,18 @@ def refuse_file_names(values: Any, argument: str) -> None:
     if not len(values) or not all(isinstance(value, (str, os.PathLike)) for value in values):
         return
     if isinstance(values[0], os.PathLike) or names_files(values[0]):
-        remedy = (
-            f"If each has some of the tokens, pass cqsa.open({argument}), or a pattern that matches them. If each is a"
-            " column, as x, y and z are, join them within the memory budget, and pass the result:"
-            f" cqsa.map_rows(lambda *columns: np.column_stack(columns), *{argument}, out='points.npy')."
-        )
+        remedy = f"If each has some of the tokens, pass cqsa.open({argument}), or a pattern that matches them."
+        remedy += f" {joining_advice(argument)}"
         sentence = "it is a list of file names, not an array"
         raise ArgumentError(argument, "a list of file names", "one array", remedy, sentence=sentence)
+
+
+def joining_advice(argument: str) -> str:
+    """Return how to make the items of the list ``argument`` the columns of one array."""
+    return (
+        "If each item is a column, as x, y and z are, join them within the memory budget, and pass the result:"
+        f" cqsa.map_rows(lambda *columns: np.column_stack(columns), *{argument}, out='points.npy')."
+    )
 
 
 def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:

@@ -343,16 +343,17 @@ def test_names_in_place_of_an_array_lead_to_open(kind):
         cqsa.open(X)
 
 
-def test_the_advice_for_separate_columns_joins_them():
+@pytest.mark.parametrize("item", [str, cqsa.open], ids=["names", "arrays"])
+@pytest.mark.parametrize(("function", "argument"), [(cqsa.log_sum_exp, "q"), (cqsa.kernel_matrix, "x")])
+def test_the_advice_for_separate_columns_joins_them(function, argument, item):
+    points = np.random.default_rng(0).random((40_000, 3))  # too many for the length of a vector
     with h5py.File("cloud.h5", "w") as file:
-        for axis, column in zip("xyz", X.T, strict=False):
-            file[axis] = column
-    names = [f"cloud.h5:/{axis}" for axis in "xyz"]
-    with pytest.raises(ArgumentError, match="a list of file names") as refusal:
-        cqsa.log_sum_exp(names, names)
-    points = eval(re.search(r"cqsa\.map_rows\(.*\)", str(refusal.value))[0], {"cqsa": cqsa, "np": np, "q": names})
-    assert np.array_equal(points, X[:, :3])
-    assert cqsa.log_sum_exp(points, points).shape == (len(X),)
+        file["x"], file["y"], file["z"] = points.T
+    columns = [item(f"cloud.h5:/{axis}") for axis in "xyz"]
+    with pytest.raises(ArgumentError, match="is a column") as refusal:
+        function(columns, columns, score=cqsa.gaussian(1))
+    code = re.search(r"cqsa\.map_rows\(.*\)", str(refusal.value))[0]
+    assert np.array_equal(eval(code, {"cqsa": cqsa, "np": np, argument: columns}), points)
 
 
 def truncate(path):
