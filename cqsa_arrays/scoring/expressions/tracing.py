@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import linecache
 import math
+import sys
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -265,6 +266,15 @@ def _node_of(given: Any) -> Node:
     return number
 
 
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature, even if lazy annotations have names that only a type checker imports."""
+    if sys.version_info < (3, 14):
+        return inspect.signature(function)
+    from annotationlib import Format
+
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
+
+
 def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
     """Return the tree that ``function`` computes from the variables that its parameters name.
 
@@ -273,7 +283,7 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
     """
     argument = language.argument
     try:
-        signature = inspect.signature(function)
+        signature = _signature(function)
     except (TypeError, ValueError) as error:
         raise ArgumentError(argument, type_phrase(function), "a function", language.remedy) from error
 
