@@ -107,7 +107,8 @@ class Options:
         3 % of the run time. Only a durable job commits, so a call that writes a file without ``durable`` warns.
     max_time : float or str, optional
         Time limit of a durable job, in seconds or as text such as "8h". At the limit, the job commits its progress and
-        raises JobStopped. A first pass that finds distant keys is finished before that.
+        raises JobStopped. A first pass that finds distant keys is finished before that. The time to hash inputs that
+        are not read unchanged from files is added to the limit.
     restart : bool, default False
         Whether to discard an unfinished job that has the same output, and start over.
     check_inputs : {"sampled", "full", "trust"}, default "sampled"
@@ -116,7 +117,7 @@ class Options:
         A durable job also hashes files in full if that is cheap, and otherwise refuses a new modification time. It
         hashes all other inputs in full, once in each run. "full" always hashes all the data, and includes coordinates.
         It detects every change, but reads all inputs one more time. With "trust", you vouch for the inputs of a durable
-        job: it compares only sizes, samples and any hash that it has, and records the new times of its files.
+        job: it compares only sizes, samples and any hash of a file, and records the new times of its files.
         Elsewhere, "trust" means "sampled".
     trace : path, optional
         File in which to record a timeline of what each thread did. Open it with https://ui.perfetto.dev or

@@ -39,7 +39,7 @@ def with_input_note[AnyReport: Report](
     described: dict[object, KnownInput] = {}
     for name, record in records.items():
         array = cells_of(arrays[name])
-        key = array.stored, record.patches is None
+        key = array.stored, record.patches is None, record.repeated
         if key not in described:
             try:
                 described[key] = _describe(name, record, array)
@@ -85,7 +85,7 @@ def refuse_edited_inputs(
         array = cells_of(arrays[name])
         if record.full is None or (written_ns is not None and _changed_time_ns(array) < written_ns):
             continue
-        key = array.stored, record.patches is None
+        key = array.stored, record.patches is None, record.repeated
         if key not in described:
             described[key] = _describe(name, record, array)
         if described[key].full != record.full:
@@ -117,7 +117,7 @@ def _changed_time_ns(array: DiskArray) -> int:
 def _describe(name: str, record: KnownInput, array: DiskArray) -> KnownInput:
     with closing(record.open_source(array)) as opened:
         source = broadcast_column(name, opened, record) or opened
-        return describe_input(source, full=record.full is not None)
+        return describe_input(source, full=record.full is not None, repeated=record.repeated)
 
 
 def _is_newer(now: KnownInput, record: KnownInput, written_ns: int | None) -> bool:

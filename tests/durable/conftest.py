@@ -20,7 +20,7 @@ from support.systems import IS_LINUX
 from cqsa_arrays.cli import main, trial
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.durable import running
-from cqsa_arrays.durable.provenance import inputs, watch
+from cqsa_arrays.durable.provenance import inputs
 from cqsa_arrays.durable.workers import claims
 from cqsa_arrays.engine import executor
 from cqsa_arrays.storage.parts import files
@@ -96,7 +96,7 @@ def hashed(monkeypatch):
         sources.append(source)
         return full_hash(source, *arguments)
 
-    for module in (inputs, watch, files):
+    for module in (inputs, files):
         monkeypatch.setattr(module, "full_hash", counted)
     return sources
 

@@ -190,13 +190,13 @@ def _watch(
     trusts_times: bool,
 ) -> InputWatch:  # fmt: skip
     request = job.request
-    is_full = request.options.check_inputs == "full"
+    depth = request.options.check_inputs
     out = os.fspath(request.out)
-    known = describe_job_inputs(inputs, out, given=given, full=is_full, check=stop.check, trusted=trusted)
+    known = describe_job_inputs(inputs, out, given=given, depth=depth, stop=stop, trusted=trusted)
     return InputWatch(
-        inputs, known, locking=request.locking, interrupted=stop.check, progress=request.options.progress,
+        inputs, known, locking=request.locking, stop=stop, progress=request.options.progress,
         began=job.began, derived=job.plan.problem.reduction.derived_names, trusts_times=trusts_times,
-        trusts_user=request.options.check_inputs == "trust", max_time_s=stop.max_time_s,
+        trusts_user=depth == "trust",
     )  # fmt: skip
 
 

@@ -215,7 +215,9 @@ class _Worker:
         """Return ``request`` with the settings of the call: the plan of a pass must not depend on who begins it."""
         stored = self.record.request
         kept = {name: stored["options"][key] for key, name in JOB_OPTIONS.items()}
-        check_inputs = "full" if self._has_full_check else request.options.check_inputs
+        check_inputs = request.options.check_inputs
+        if self._has_full_check and check_inputs != "trust":
+            check_inputs = "full"
         options = replace(request.options, **kept, check_inputs=check_inputs)
         return replace(request, memory=stored["memory"], options=options)
 

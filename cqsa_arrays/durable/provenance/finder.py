@@ -255,7 +255,8 @@ class Finder:
             source = broadcast_column(name, opened, stored) or opened
             different = differences(stored, replace(describe_input(source), patches=stored.patches))
             if not different and self.depth == "full":
-                return differences(stored, replace(describe_input(source, full=True), patches=stored.patches))
+                hashed = describe_input(source, full=True, repeated=stored.repeated)
+                return differences(stored, replace(hashed, patches=stored.patches))
         return different
 
     def _how_to_name(self, name: str, stored: KnownInput) -> Phrase:

@@ -24,11 +24,12 @@ from ...engine import Inputs
 from ...planner import INPUTS, MASKS
 from ...planner.reduction import Reduction
 from ...storage import INTEGERS, SUPPORTED, DiskArray, Layout, TokenSource, part_statuses
-from ...storage.base.layout import MAX_FILE_RANK, NO_LAYOUT
+from ...storage.base.layout import LOGICAL_AXES, MAX_FILE_RANK, NO_LAYOUT
 from ...storage.boxes.records import recorded_layout, recorded_shape, recorded_source
 from ...storage.grids.geometry import PatchGeometry
 from ...storage.grids.patches import ARRAY
 from ...storage.grids.source import geometry_of, patches_in
+from ...storage.integrity.broadcast import broadcast_axes, distinct_elements
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
 from ...storage.libraries.sliced import SlicedSource
 from ...storage.lookup.file_times import FileTime
@@ -53,6 +54,8 @@ _HASH = r"[0-9a-f]{64}"
 _PART_HASH = re.compile(f"[0-9a-f]{{{HASH_DIGITS}}}")
 # An error names at most this many parts.
 MAX_PARTS_NAMED = 3
+# The hash of an array that does not repeat along the axes that its record names. No array has it otherwise.
+_NOT_REPEATED = "0" * 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +126,9 @@ class KnownInput:
     A job without the full hash keeps the ``times`` of all files behind the input, also behind another library's array.
     ``is_read_unchanged`` says whether these files hold all its values. It is None in outputs, and in jobs before 0.12.
 
+    The full hash of a broadcast view covers only index 0 of the logical axes whose letters are in ``repeated``. Two
+    hashes are comparable only if these are the same. Releases before 0.13 hashed all elements.
+
     If the input is ``patches``, all other fields describe their array; see ``storage.boxes.records``.
     """
 
@@ -146,6 +152,7 @@ class KnownInput:
     automatic: bool = False
     times: tuple[FileTime, ...] = ()
     is_read_unchanged: bool | None = None
+    repeated: str = ""
 
     @property
     def has_full_check(self) -> bool:
@@ -159,8 +166,10 @@ class KnownInput:
 
     @property
     def element_bytes(self) -> int:
-        """The size of all its elements, which a full hash reads."""
-        return math.prod(self.shape) * np.dtype(SUPPORTED.get(self.dtype, self.dtype)).itemsize
+        """The size of the elements that a full hash covers."""
+        lengths = dict(zip(self.layout, self.shape, strict=False))
+        count = math.prod(self.shape) // math.prod(lengths.get(letter, 1) for letter in self.repeated)
+        return count * np.dtype(SUPPORTED.get(self.dtype, self.dtype)).itemsize
 
     @property
     def opening_layout(self) -> Layout:
@@ -192,6 +201,8 @@ class KnownInput:
         rest = {name: getattr(self, name) for name in ("full", "spread", "dataset", "relative", "given")}
         rest |= {name: True for name in ("transposed", "virtual", "automatic") if getattr(self, name)}
         rest |= self.quirks.marks
+        if self.repeated and self.full is not None:
+            rest["repeated"] = self.repeated
         if self.parts:
             rest["parts"] = [part.row for part in self.parts]
         if self.parts and all(part.spread is not None for part in self.parts):
@@ -217,14 +228,15 @@ class KnownInput:
 def differences(stored: KnownInput, now: KnownInput) -> list[str]:
     """Return the names of the content fields that both have, and that differ, such as "shape" or "sample".
 
-    If parts differ, return their names instead.
+    If parts differ, return their names instead. Full hashes with other ``repeated`` axes are not compared.
     """
     if stored.patches != now.patches:
         return ["patches"]
     different_parts = part_differences(stored, now)
     if different_parts:
         return different_parts
-    values = [(name, getattr(stored, name), getattr(now, name)) for name in (*stored.content, "full")]
+    names = (*stored.content, "full") if stored.repeated == now.repeated else stored.content
+    values = [(name, getattr(stored, name), getattr(now, name)) for name in names]
     different = [name for name, old, new in values if not _agree(old, new)]
     if not different and not _agree(stored.spread, now.spread):
         return ["sample"]
@@ -365,8 +377,13 @@ def _recorded_layout(stored: Source) -> Layout:
     return stored.layout
 
 
-def describe_input(source: Source, *, full: bool = False, check: Check = never_stop) -> KnownInput:
-    """Describe the content of ``source``, with the hints of its file from before it was read."""
+def describe_input(
+    source: Source, *, full: bool = False, check: Check = never_stop, repeated: str | None = None
+) -> KnownInput:
+    """Describe the content of ``source``, with the hints of its file from before it was read.
+
+    To compare its full hash with that of a record, pass the ``repeated`` axes of that record.
+    """
     files = part_files(source)
     if files is not None:
         return _describe_parts(files, full, check)
@@ -379,17 +396,26 @@ def describe_input(source: Source, *, full: bool = False, check: Check = never_s
     shape = identity["shape"]
     size = identity.get("size")
     assert isinstance(shape, list)
+    if repeated is None:
+        repeated = broadcast_axes(source)
     return KnownInput(
         layout=_recorded_layout(stored).name,
         shape=recorded_shape(tuple(shape)),
         dtype=hashed.dtype.name,
         size=size if isinstance(size, int) else None,
         sample=sampled_hash(hashed, check),
-        full=full_hash(hashed, check) if full else None,
+        full=distinct_hash(hashed, repeated, check) if full else None,
         hints=hints,
         transposed="transposed" in identity,
         spread=spread_hash(hashed, check) or None,
+        repeated=repeated,
     )
+
+
+def distinct_hash(source: Source, repeated: str, check: Check) -> str:
+    """Return the full hash of ``source`` for a record with these ``repeated`` axes."""
+    distinct = distinct_elements(source, repeated, check)
+    return _NOT_REPEATED if distinct is None else full_hash(distinct, check)
 
 
 def _hashed_source(source: Source) -> Source:
@@ -420,7 +446,7 @@ def _with_full_hash(known: KnownInput, source: Source, check: Check) -> KnownInp
         return describe_input(source, full=True, check=check)
     patches = patches_in(source)
     hashed = source if patches is None else patches.cells  # through the temporary copy that the job needs anyway
-    return replace(known, full=full_hash(hashed, check))
+    return replace(known, full=distinct_hash(hashed, known.repeated, check))
 
 
 def array_key(known: KnownInput, source: Source) -> Hashable:
@@ -428,7 +454,7 @@ def array_key(known: KnownInput, source: Source) -> Hashable:
     stored = source.innermost
     place = None if known.dataset is None else (known.path, known.dataset)
     array = stored.content_key or place or id(getattr(stored, "array", stored))
-    return array, known.layout, known.transposed, known.sample
+    return array, known.layout, known.transposed, known.sample, known.repeated
 
 
 def read_known_inputs(found: object, out: str, request: Mapping[str, Any] | None = None) -> dict[str, KnownInput]:
@@ -527,6 +553,7 @@ class _InputFields(Fields):
             patches=PatchGeometry.from_dict(stored["patches"]) if "patches" in stored else None,
             times=tuple(map(self._file_time, self.checked("times", (list,)))) if "times" in stored else (),
             is_read_unchanged=self.flag("read_unchanged") if "read_unchanged" in stored else None,
+            repeated=self.text("repeated", f"[{LOGICAL_AXES}]+") if "repeated" in stored else "",
             **places,
         )
 

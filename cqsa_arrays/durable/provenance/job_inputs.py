@@ -13,20 +13,24 @@ from ...engine import Inputs
 from ...storage import TokenSource
 from ...storage.arguments.changes import files_behind
 from ...storage.arguments.unchanged import flush_open_file, is_read_unchanged
-from ...storage.integrity.content import Check
 from ...storage.libraries.key_vectors import has_key_pieces
 from ...storage.lookup.file_times import FileTime, file_times, modified_files, sync_files
 from ...storage.sources.inputs import PAIRS
 from ...storage.sources.source import Source
+from ..workers.stop import Stop
 from .compared import times_show_writes, was_compared
 from .inputs import Hints, KnownInput, describe_inputs, part_files
 
 
 def describe_job_inputs(
-    inputs: Inputs, out: str, *, given: Mapping[str, object], full: bool, check: Check,
+    inputs: Inputs, out: str, *, given: Mapping[str, object], depth: str, stop: Stop,
     trusted: Mapping[str, KnownInput],
 ) -> dict[str, KnownInput]:  # fmt: skip
-    """Like ``describe_inputs``, after syncing the files. A ``trusted`` record may spare the sample of its input."""
+    """Like ``describe_inputs``, after syncing the files. A ``trusted`` record may spare the sample of its input.
+
+    ``depth`` is the run's ``check_inputs``.
+    """
+    full = depth == "full"
     sources = {name: source.innermost for name, source in inputs.named.items()}
     for source in sources.values():
         flush_open_file(source)
@@ -34,20 +38,23 @@ def describe_job_inputs(
     sync_files({path for of_input in paths.values() for path in of_input})
     times_of = cache(file_times)
     times = {name: times_of(of_input) for name, of_input in paths.items()}
+    in_files = {name: is_read_unchanged(source) for name, source in sources.items()}
 
     known = {}
     unknown = {}
+    others = {}  # as in ``InputWatch``, their hashes do not count against the time limit
     for name, source in inputs.named.items():
         record = None if full or name not in trusted else untouched_vector(name, source, trusted[name])
-        if record is None:
-            unknown[name] = source
-        else:
+        if record is not None:
             known[name] = record
-    known |= describe_inputs(Inputs(**unknown), out, given=given, full=full, check=check)
-    return {
-        name: replace(known[name], times=times[name], is_read_unchanged=is_read_unchanged(source))
-        for name, source in sources.items()
-    }
+        elif depth != "trust" and not in_files[name]:
+            others[name] = source
+        else:
+            unknown[name] = source
+    known |= describe_inputs(Inputs(**unknown), out, given=given, full=full, check=stop.check)
+    with stop.paused():
+        known |= describe_inputs(Inputs(**others), out, given=given, full=full, check=stop.check)
+    return {name: replace(known[name], times=times[name], is_read_unchanged=in_files[name]) for name in sources}
 
 
 def untouched_vector(name: str, source: Source, record: KnownInput) -> KnownInput | None:

@@ -15,7 +15,7 @@ from ...engine.progress import ShareBar
 from ...planner import Plan
 from ...storage import Locking, dataset_in, is_cheaper_to_sample, place_of
 from ...storage.integrity.byte_samples import own_bytes
-from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
+from ...storage.integrity.content import Check, sampled_hash, spread_hash
 from ...storage.lookup.file_state import Change, FileState, with_samples
 from ...storage.lookup.file_times import FileTime, file_times, folder_or_file, modified_files
 from ...storage.sources.source import Source
@@ -25,6 +25,7 @@ from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.units import counted
 from ...system.wording import Call, Choice, Phrase
 from ..records.record_file import exists_now, write_record_once
+from ..workers.stop import Stop
 from .compared import note_compared, times_show_writes, was_compared
 from .hash_cost import cheap_to_hash
 from .hash_progress import hash_with_bar
@@ -33,6 +34,7 @@ from .inputs import (
     KnownInput,
     differences,
     differences_text,
+    distinct_hash,
     naming_argument,
     part_differences,
     part_files,
@@ -52,16 +54,16 @@ class InputWatch:
     """Checks the ``inputs`` of a run against their ``known`` content at every commit.
 
     A check usually reads only the state of each file. ``file_state`` has the rule for when hashes are computed again.
-    ``interrupted`` is called during long reads, and may raise an error to stop. Hashes before the run show a bar as the
-    ``progress`` of the call says, which ``began`` at that ``time.monotonic()``. The ``derived`` inputs are results of
-    earlier passes. A run that ``trusts_times`` compares a stored full hash only if a time has changed. One that
-    ``trusts_user`` has ``check_inputs="trust"``. ``max_time_s`` is the time limit of the run.
+    The ``stop`` of the run may end long reads. Hashes before the run show a bar as the ``progress`` of the call says,
+    which ``began`` at that ``time.monotonic()``. The ``derived`` inputs are results of earlier passes. A run that
+    ``trusts_times`` compares a stored full hash only if a time has changed. One that ``trusts_user`` has
+    ``check_inputs="trust"``, and hashes only files in full.
     """
 
     def __init__(
-        self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop,
+        self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, stop: Stop | None = None,
         progress: bool | None = False, began: float | None = None, derived: Collection[str] = (),
-        trusts_times: bool = False, trusts_user: bool = False, max_time_s: float | None = None,
+        trusts_times: bool = False, trusts_user: bool = False,
     ) -> None:  # fmt: skip
         self._inputs = inputs.named
         self._sources = {name: source.innermost for name, source in inputs.named.items()}
@@ -70,8 +72,9 @@ class InputWatch:
         self._derived = derived
         self._trusts_times = trusts_times
         self.trusts_user = trusts_user
-        self._warn_after_s = None if trusts_user else max_time_s
-        self._interrupted = interrupted
+        self._stop = stop or Stop()
+        self._interrupted = self._stop.check
+        self._warn_after_s = self._stop.max_time_s
         self._open_bar = partial(ShareBar, "hash inputs", progress, began=began, stays=False)
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
         self._inodes: dict[str, int] = {}
@@ -89,7 +92,7 @@ class InputWatch:
         names = cheap_to_hash(files, self._inputs, plans, max_time_s)
         if not self.trusts_user:
             names += [name for name in unhashed if name not in files]
-        for name, hashed in self._with_full_hashes(names).items():
+        for name, hashed in self._with_full_hashes({name: self.known[name] for name in names}).items():
             self.known[name] = replace(hashed, automatic=True)
             self._expect_parts(name)
         if names:  # after a write meanwhile, the samples and the hash might fit no version of the input
@@ -102,18 +105,20 @@ class InputWatch:
         Stored full hashes are compared once, and are used for later checks, too. A run that ``trusts_times`` leaves out
         untouched files, and with ``trusts_memory`` also the inputs whose times would show no write.
         """
-        in_doubt = []
+        in_doubt = {}
         for name, before in stored.items():
             now = self.known[name]
-            if now.has_full_check and before.full is None:
+            if now.has_full_check and before.full is None and name not in self._derived:
                 raise samples_only_error(out)
             self._require_equal(name, before, now, out)
-            if before.full is None or now.full is not None:
+            if before.full is None or (now.full is not None and now.repeated == before.repeated):
+                continue
+            if self.trusts_user and not self._is_in_files(name):
                 continue
             has_same_times = before.hints == now.hints and not modified_files(before.times, now.times)
             is_untouched = has_same_times or was_compared(now, before.full)
             if not (self._trusts_times and is_untouched and (trusts_memory or self._times_show_writes(name))):
-                in_doubt.append(name)
+                in_doubt[name] = replace(now, repeated=before.repeated)
         for name, hashed in self._with_full_hashes(in_doubt).items():
             self._require_equal(name, stored[name], hashed, out)
             if self._times_show_writes(name):
@@ -121,16 +126,18 @@ class InputWatch:
         for name, before in stored.items():
             now = self.known[name]
             parts = (part._replace(full=old.full) for part, old in zip(now.parts, before.parts, strict=False))
-            self.known[name] = replace(now, full=before.full, automatic=before.automatic, parts=tuple(parts))
+            self.known[name] = replace(
+                now, full=before.full, repeated=before.repeated, automatic=before.automatic, parts=tuple(parts)
+            )
             self._expect_parts(name)
 
     def with_other_hashes(self, stored: Mapping[str, KnownInput]) -> list[str]:
         """Hash the known inputs in full, and return the names of those whose ``stored`` full hash is another."""
-        in_doubt = []
+        in_doubt = {}
         for name, now in self.known.items():
             full = stored[name].full
             if full is not None and not (was_compared(now, full) and self._times_show_writes(name)):
-                in_doubt.append(name)
+                in_doubt[name] = replace(now, repeated=stored[name].repeated)
         different = []
         for name, hashed in self._with_full_hashes(in_doubt).items():
             if hashed.full != stored[name].full:
@@ -202,9 +209,9 @@ class InputWatch:
                     ". To compute these instead, start over with ", Choice("restart", True, rare=True), ".",
                 )  # fmt: skip
 
-    def _with_full_hashes(self, names: Collection[str]) -> dict[str, KnownInput]:
-        hashed = self._hash([name for name in names if self._is_in_files(name)], self._interrupted)
-        others = [name for name in names if name not in hashed]
+    def _with_full_hashes(self, known: Mapping[str, KnownInput]) -> dict[str, KnownInput]:
+        hashed = self._hash({name: known[name] for name in known if self._is_in_files(name)}, self._interrupted)
+        others = {name: known[name] for name in known if name not in hashed}
         began = time.monotonic()
 
         def check() -> None:  # it warns before the end of the hash, which a scheduler may not wait for
@@ -214,12 +221,12 @@ class InputWatch:
                 _warn_of_slow_hash(others)
 
         if others:
-            hashed |= self._hash(others, check)
+            with self._stop.paused():  # no estimate bounds this hash, so it could leave no time for the work
+                hashed |= self._hash(others, check)
             check()
         return hashed
 
-    def _hash(self, names: Iterable[str], check: Check) -> dict[str, KnownInput]:
-        known = {name: self.known[name] for name in names}
+    def _hash(self, known: Mapping[str, KnownInput], check: Check) -> dict[str, KnownInput]:
         if not known:
             return {}
         with closing(self._open_bar()) as bar:
@@ -351,7 +358,7 @@ class InputWatch:
     def _hashes_agree(self, source: Source, known: KnownInput) -> bool:
         if sampled_hash(source) != known.sample or (known.spread and spread_hash(source) != known.spread):
             return False
-        return known.full is None or full_hash(source, self._interrupted) == known.full
+        return known.full is None or distinct_hash(source, known.repeated, self._interrupted) == known.full
 
     def _label(self, name: str) -> str:
         """The file and dataset of an input, for error messages."""
@@ -400,8 +407,8 @@ def _unhashed_error(name: str, out: str) -> StorageError:
 def _warn_of_slow_hash(names: Iterable[str]) -> None:
     logger.warning(
         "%s: hashing takes longer than max_time, and each run hashes the inputs that are not read unchanged from files."
-        " If you will not change them, pass %s in each run; a job that has begun needs %s for that",
-        ", ".join(names), Choice("check_inputs", "trust", rare=True), Choice("restart", True),
+        " That time is added to the limit. If you will not change them, pass %s in each run",
+        ", ".join(names), Choice("check_inputs", "trust", rare=True),
     )  # fmt: skip
 
 

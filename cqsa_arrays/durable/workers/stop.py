@@ -19,8 +19,9 @@ class Stop:
     """A request to stop a run at the next commit, made by a thread or signal handler, or by a time limit.
 
     The limit of ``max_time_s`` seconds counts from ``began`` (``time.monotonic()``), by default from now. It includes
-    the time before the first part of the work. Unless the limit is 0, a run computes at least one part, so that a job
-    resumed repeatedly with a very short limit still finishes. ``signals`` maps signal numbers to reasons to stop.
+    the time before the first part of the work, except while it is ``paused``. Unless the limit is 0, a run computes at
+    least one part, so that a job resumed repeatedly with a very short limit still finishes. ``signals`` maps signal
+    numbers to reasons to stop.
     """
 
     def __init__(
@@ -39,6 +40,16 @@ class Stop:
     def ask(self, reason: str) -> None:
         """Ask the run to stop for ``reason``; the first reason counts."""
         self._reason = self._reason or reason
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Do not count the time of this block against the limit. The blocks of several threads may overlap."""
+        if self._deadline is None:
+            yield
+            return
+        left_s = self._deadline - time.monotonic()
+        yield
+        self._deadline = max(self._deadline, time.monotonic() + left_s)
 
     def reason_within(self, ahead_s: float) -> str | None:
         """The reason to stop now if the next part takes ``ahead_s`` seconds; None to continue."""

@@ -44,7 +44,8 @@ def doubtful_inputs(
     without_hash = []
     for name, now in current.items():
         is_full_check = now.full is not None
-        if is_full_check and recorded[name].full is not None:  # the caller has compared them
+        is_comparable = recorded[name].full is not None and recorded[name].repeated == now.repeated
+        if is_full_check and is_comparable:  # the caller has compared them
             continue
         if not is_full_check and _is_older(now, inputs[name].innermost, written_ns):
             continue

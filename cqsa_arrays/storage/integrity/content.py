@@ -209,7 +209,7 @@ def _bytes_of_blocks(source: TokenSource, blocks: list[HeadBlock], check: Check)
         batch = _covering_range([block.batch for block in group])
         heads = _covering_range([block.head for block in group])
         tokens = Range(min(block.tokens.start for block in group), max(block.tokens.stop for block in group))
-        elements = _elements(source, batch, heads, tokens)
+        elements = stored_bytes(source, batch, heads, tokens)
         for block in group:
             index = block.batch - batch.start, block.head - heads.start, block.tokens.within(tokens)
             bytes_by_block[block] = elements[index].tobytes()
@@ -276,7 +276,7 @@ def _digests_of_tokens(source: TokenSource, check: Check) -> Iterator[bytes]:
             hashes = {index: sha256() for index in np.ndindex(len(entries), len(head_range))}
             for token_range in Range(0, tokens).split(tokens_per_read):
                 check()
-                elements = _elements(source, entries, head_range, token_range)
+                elements = stored_bytes(source, entries, head_range, token_range)
                 for index, head_hash in hashes.items():
                     head_hash.update(elements[index].data)
                 del elements  # before the next cells are read
@@ -285,7 +285,7 @@ def _digests_of_tokens(source: TokenSource, check: Check) -> Iterator[bytes]:
         yield from digests
 
 
-def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+def stored_bytes(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
     """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
     shape = len(batch), len(heads), len(tokens), source.shape[3]
     # For a sampled block, ``allocate`` would take longer to map memory than the read takes.

@@ -1,7 +1,8 @@
 """A job hashes an input in full unless it is read unchanged from files, or the user trusts it."""
 
 import shutil
-from contextlib import closing
+import time
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -32,7 +33,8 @@ from support.cases.edited_inputs import (
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable import share
-from cqsa_arrays.durable.provenance import hash_cost, watch
+from cqsa_arrays.durable.provenance import hash_cost, inputs, watch
+from cqsa_arrays.durable.workers import stop
 from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.arguments.unchanged import is_read_unchanged
 
@@ -116,11 +118,11 @@ def test_what_is_read_unchanged(name):
 
 @pytest.mark.parametrize("call", [attend, backward])
 @pytest.mark.parametrize("store", [in_memory, in_masked_array, in_private_map])
-def test_an_edit_is_refused_even_with_trust(call, store):
+def test_an_edit_is_refused(call, store):
     x = store(values())
     stop_early(partial(call, x.argument))
     x.edit(TOKEN, 1000)
-    for mode in ("sampled", "trust"):
+    for mode in ("sampled", "full"):
         with pytest.raises(cqsa.StorageError, match="differences: values"):
             call(x.argument, options(check_inputs=mode))
     x.edit(TOKEN, values()[TOKEN])
@@ -168,6 +170,67 @@ def test_a_job_that_is_begun_with_trust_hashes_nothing_and_needs_it_in_each_run(
     assert_is_result(call, values())
     assert not hashed
     assert not caplog.messages
+
+
+@pytest.mark.parametrize("call", [attend, backward])
+@pytest.mark.parametrize("begun", ["sampled", "full"])
+def test_trust_spares_the_hash_in_any_run_and_later_runs_still_compare_it(call, begun, hashed):
+    x = in_memory(values())
+    stop_early(partial(call, x.argument), check_inputs=begun)
+    hashed.clear()
+    stop_early(partial(call, x.argument), check_inputs="trust")
+    with pytest.raises(cqsa.StorageError, match="differences: sampled values"):
+        call(2 * values(), options(check_inputs="trust"))
+    assert not hashed
+    x.edit(TOKEN, 1000)
+    with pytest.raises(cqsa.StorageError, match="differences: values"):
+        call(x.argument, options())
+    hashed.clear()
+    call(values(), options(check_inputs="trust"))
+    assert not hashed
+    assert_is_result(call, values())
+
+
+def test_a_full_check_continues_a_pass_that_was_begun_with_trust():
+    stop_early(partial(backward, values()), check_inputs="full")
+    while cqsa.status("out.h5").done_pairs <= cqsa.status("out.h5").pairs / 2:
+        stop_early(partial(backward, values()), check_inputs="trust")
+    backward(values(), options(check_inputs="full"))
+    assert_is_result(backward, values())
+
+
+@pytest.mark.parametrize("call", [attend, backward])
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(
+    ("store", "slow_hash", "depth", "is_finished"),
+    [
+        (in_memory, "full_hash", "sampled", True),
+        (in_memory, "full_hash", "full", True),
+        (in_memory, "sampled_hash", "sampled", True),
+        (in_memory, "sampled_hash", "trust", False),
+        (in_npy, "full_hash", "full", False),
+    ],
+)
+def test_their_hash_does_not_count_against_the_limit(
+    call, is_resumed, store, slow_hash, depth, is_finished, monkeypatch
+):
+    x = store(values()).argument
+    if is_resumed:
+        stop_early(partial(call, x), check_inputs=depth)
+    hashes = []
+    compute_hash = getattr(inputs, slow_hash)
+
+    def slowly(source, *arguments):
+        if ".passes" not in source.identity.get("path", ""):
+            hashes.append(source)
+        return compute_hash(source, *arguments)
+
+    monkeypatch.setattr(inputs, slow_hash, slowly)
+    monkeypatch.setattr(stop, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 1e6 * len(hashes)))
+    with suppress(cqsa.JobStopped):
+        call(x, options(max_time=1e5, check_inputs=depth))
+    assert hashes
+    assert cqsa.status("out.h5").finished == is_finished
 
 
 @pytest.mark.parametrize("call", [attend, backward])
