@@ -7,6 +7,7 @@ import pytest
 from support.cases.dense import assert_close
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.operations.backward import check_cost
 
 N = 36
 Q, K, V, GRAD = ARRAYS = np.random.default_rng(0).standard_normal((4, N, 4))
@@ -169,6 +170,7 @@ def test_a_change_outside_the_compared_rows_runs_the_forward_pass_again(changed)
 @pytest.mark.parametrize("seed", range(24))
 def test_statistics_of_the_same_values_pass(seed, monkeypatch):
     monkeypatch.setattr("cqsa_arrays.calls.statistics_origin.MAX_SUMMED_BYTES", 0)
+    monkeypatch.setattr(check_cost, "PAIRS_PER_CHECKED_KEY", 0)
     rng = np.random.default_rng(seed)
     q, grad = rng.standard_normal((2, 2, 3, 4, N, 8))  # two batch axes
     k, v = rng.standard_normal((2, 2, 3, 2, N, 8))
@@ -179,3 +181,57 @@ def test_statistics_of_the_same_values_pass(seed, monkeypatch):
     hiding = [{"bias": np.full(N, lowest)} for lowest in (-1e9, np.finfo("f8").min, -np.inf)]
     keywords = [*KEYWORDS.values(), *hiding][seed % (len(KEYWORDS) + 3)]
     cqsa.attention_backward(*arrays, forward=cqsa.statistics(*arrays[:3], **keywords), **keywords)
+
+
+def pooling(queries):
+    """Return q, k, v and grad_output, with too many keys for a checksum."""
+    rng = np.random.default_rng(4)
+    q, grad = rng.standard_normal((2, queries, 4), "f4")
+    k, v = rng.standard_normal((2, 20_000, 4), "f4")
+    return q, k, v, grad
+
+
+def test_few_queries_run_the_forward_pass_again_instead_of_the_check():
+    q, k, v, _ = arrays = pooling(16)
+    forward = cqsa.statistics(q, k, v)
+    k[5:] += k[:-5]
+    np.testing.assert_equal(cqsa.attention_backward(*arrays, forward=forward), cqsa.attention_backward(*arrays))
+    with pytest.raises(cqsa.ArgumentError, match="shape"):
+        cqsa.attention_backward(*pooling(15), forward=forward)
+
+
+@pytest.mark.parametrize(
+    ("threads", "has_gpu", "mask", "is_checked"),
+    [
+        (1, False, None, True),
+        (8, False, None, False),
+        (1, True, None, False),
+        (1, False, cqsa.window(9, 0) | cqsa.visible(lambda query: query == 1999), False),
+    ],
+    ids=["one thread", "more threads", "GPU", "only the checked row is long"],
+)
+def test_many_queries_keep_the_check_while_it_is_cheaper(threads, has_gpu, mask, is_checked, monkeypatch):
+    monkeypatch.setattr(check_cost, "MIN_GPU_FLOPS", 0)
+    monkeypatch.setattr(check_cost, "usable_gpus", lambda: [None] * has_gpu)
+    q, k, v, _ = arrays = pooling(2000)
+    keywords = {"mask": mask, "options": cqsa.Options(threads=threads)}
+    forward = cqsa.statistics(q, k, v, mask=mask)
+    v += 1
+    if is_checked:
+        with pytest.raises(cqsa.ArgumentError, match="as if q, k or v had changed since"):
+            cqsa.attention_backward.request(*arrays, forward=forward, **keywords)
+    else:
+        assert "acc" not in cqsa.attention_backward.request(*arrays, forward=forward, **keywords).arguments
+
+
+@pytest.mark.parametrize(("first_cost", "later_cost"), [(0, 10**9), (10**9, 0)])
+def test_a_job_keeps_its_choice_of_the_forward_pass(first_cost, later_cost, monkeypatch, tmp_path):
+    arrays = pooling(16)
+    keywords = {"forward": cqsa.statistics(*arrays[:3]), "out": tmp_path / "out.h5"}
+    monkeypatch.setattr(check_cost, "PAIRS_PER_CHECKED_KEY", first_cost)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention_backward(*arrays, **keywords, options=cqsa.Options(durable=True, max_time=0))
+    monkeypatch.setattr(check_cost, "PAIRS_PER_CHECKED_KEY", later_cost)
+    gradients = cqsa.attention_backward(*arrays, **keywords, options=cqsa.Options(durable=True))
+    expected = cqsa.attention_backward(*(array.astype("f8") for array in arrays))
+    assert_gradients(gradients, expected, 1e-5)

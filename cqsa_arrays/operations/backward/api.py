@@ -53,8 +53,8 @@ def attention_backward(
     forward : BlockStatistics, path or DiskArray, optional
         The forward pass for the same inputs and keywords: either the result of `statistics`, or a file that `attention`
         wrote. Both are refused if they record other keywords, and a file also if it records other inputs. If ``q``,
-        ``k`` and ``v`` are in RAM, a few rows of the statistics are compared with them. Statistics that were merged or
-        built by hand are used as they are.
+        ``k`` and ``v`` are in RAM, a few rows of the statistics are compared with them, or the forward pass runs again
+        if that is faster. Statistics that were merged or built by hand are used as they are.
 
         The forward pass runs first if ``forward`` is omitted, or is less precise than the computation, or is a file
         whose inputs may have been edited. A full hash rules that out also for arrays in memory (see ``check_inputs`` in

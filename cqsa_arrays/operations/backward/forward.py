@@ -40,12 +40,14 @@ from ...storage import (
     split_reference,
     zarr_output,
 )
+from ...storage.base.layout import Shape4
 from ...storage.sources.inputs import Inputs
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.json_text import compact
 from ...system.wording import joined_words
 from ..exact import VisibleKeys, finite, score_tile, tokens_of
+from .check_cost import CheckCost, checked_heads
 from .reduction import KeyGradients, SavedStatistics
 from .stale_forward import doubtful_inputs, rewritten_inputs
 
@@ -74,10 +76,15 @@ def with_forward(request: Request, forward: Any) -> Request:
 
 
 class _Forward(NamedTuple):
-    """The dtype of the ``arithmetic`` and the ``scoring`` of the forward pass that a call needs."""
+    """The forward pass that a call needs: the dtype of its ``arithmetic``, its ``scoring``, and the ``shape`` of acc.
+
+    Statistics are compared with q, k and v only if these are in RAM. Otherwise there is no ``check_cost``.
+    """
 
     arithmetic: str
     scoring: Scoring
+    shape: Shape4
+    check_cost: CheckCost | None
 
 
 def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
@@ -98,13 +105,14 @@ def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
             raise ArgumentError("forward", "statistics in float32", "float64", remedy, sentence=sentence)
     elif origin and has_all_keys:
         current = origin.checksums and checksums(request)
-        if current is None or current != origin.checksums:
+        is_in_doubt = current is None or current != origin.checksums
+        if is_in_doubt and needed.check_cost and _has_shape(forward, needed):  # the call refuses another shape
+            if current is None and needed.check_cost.exceeds_forward_pass(request):
+                return request
             with ExitStack() as stack:
-                inputs, attention = _open_forward(request, stack)
-                if _has_shape(forward, inputs):  # otherwise the call refuses their shape
-                    _refuse_other_arrays(forward, inputs, attention)
-                    if current is not None:  # they have changed in other rows, or only by rounding
-                        return request
+                _refuse_other_arrays(forward, *_open_forward(request, stack))
+            if current is not None:  # they have changed in other rows, or only by rounding
+                return request
     acc = arrays["acc"]
     if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = describe_argument(acc, "acc").matched(Layout("bhnd"[-acc.ndim :]))
@@ -138,22 +146,19 @@ def _refuse_other_keywords(request: Request, origin: Origin, needed: _Forward) -
         raise ArgumentError("forward", f"statistics of {other}", "those of this call", remedy, sentence=sentence)
 
 
-def _has_shape(forward: BlockStatistics, inputs: Inputs) -> bool:
-    batches, heads, queries, _ = inputs.q.shape
-    return forward.m.size == batches * heads * queries and forward.acc.shape[-2:] == (queries, inputs.v.shape[3])
+def _has_shape(forward: BlockStatistics, needed: _Forward) -> bool:
+    return forward.m.size == math.prod(needed.shape[:3]) and forward.acc.shape[-2:] == needed.shape[2:]
 
 
 @np.errstate(all="ignore")
 def _refuse_other_arrays(forward: BlockStatistics, inputs: Inputs, attention: Attention) -> None:
     """Raise ArgumentError if the last row of the first or the last head does not fit q, k and v, which are in RAM."""
-    batches, heads, queries, dim = inputs.q.shape
+    queries, dim = inputs.q.shape[2:]
     key_count, value_dim = inputs.v.shape[2:]
     stored = [inputs[name].innermost for name in "qkv"]
-    if not all(isinstance(source, HostSource) for source in stored):
-        return
     tolerance = TOLERANCES[max(2, min(source.dtype.itemsize for source in (inputs.q, *stored)))]
     sample = Sample(inputs, Inputs(), attention, np.arange, forward.m.dtype.name, lambda _: None)
-    for (batch, head), end in {(0, 0): 0, (batches - 1, heads - 1): -1}.items():
+    for (batch, head), end in checked_heads(inputs).items():
         row = (end,) * (forward.m.ndim - 1) + (-1,)
         lse = forward.m[row] + np.log(forward.l[row], dtype=np.float64)
         errors = -np.append(1.0, forward.acc[row] / forward.l[row])  # of the sum of the weights, and of the output
@@ -238,7 +243,10 @@ def _open_forward(request: Request, stack: ExitStack) -> tuple[Inputs, Attention
 def _needed_forward(request: Request) -> _Forward:
     with ExitStack() as stack:
         inputs, attention = _open_forward(request, stack)
-    return _Forward(compute_dtype(inputs.q.dtype), Scoring.of(attention, inputs))
+    shape = *inputs.q.shape[:3], inputs.v.shape[3]
+    is_in_ram = all(isinstance(inputs[name].innermost, HostSource) for name in "qkv")
+    check_cost = CheckCost.of(inputs, attention) if is_in_ram else None
+    return _Forward(compute_dtype(inputs.q.dtype), Scoring.of(attention, inputs), shape, check_cost)
 
 
 def _recorded_call(path: str, request: Request, attention: Attention) -> tuple[dict[str, KnownInput], Attention]:
