@@ -22,6 +22,7 @@ from ..system.trace import span
 from .ahead import ReadAhead
 from .allocation import allocate
 from .checkpoint import Checkpoint
+from .nan_keys import NanKeys, checks_keys
 from .pace import Pace, parts
 from .progress import Progress
 from .results import OutputResults
@@ -59,6 +60,7 @@ def run(
     If several lanes see keys of the same rows (``plan.lanes_share_rows``), the states stay in the file of
     ``checkpoint`` instead, to be merged later.
     """
+    nan_keys = NanKeys(plan.problem, inputs) if checks_keys(plan.problem, inputs) else None
     if plan.problem.order is not None:  # read the inputs that are sorted in space
         inputs = plan.problem.order.inputs
     group_heads = plan.chosen.residency.query_heads
@@ -70,6 +72,7 @@ def run(
         first = next(schedule.works(checkpoint.start), None)  # a GPU starts to copy its blocks at once
         maps = {name: mapped(inputs[name]) for name, method in plan.read_methods.items() if method.mapped}
         resident = allocate(plan, inputs.updated(**maps), results, checkpoint.states, first, stack)
+        resident.nan_keys = nan_keys
         works = schedule.works(checkpoint.start)
         ahead = stack.enter_context(closing(ReadAhead(works, resident.reads, resident.read_ahead_bytes)))
         pace = Pace(plan)

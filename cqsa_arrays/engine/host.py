@@ -123,6 +123,8 @@ class HostResident(Resident):
         state = rows_of_state(self.states.load(work.step.queries), work.rows.within(work.step.queries))
         if self._column_states is not None:
             part = self._column_states.added_to(part)
+        if self.nan_keys is not None:
+            part = self.nan_keys.watching(part, state)
         if self._is_pipelined:
             wait = cast("QueueingKernel", self._kernel).submit(part, state)
             self.synchronize()  # finishes the previous part and writes its rows, while this part is computed

@@ -11,15 +11,12 @@ from typing import Any
 import numpy as np
 
 from ..planner import Problem
-from ..planner.protocols import Scored
 from ..scoring.ranges import Range
-from ..storage import ArraySink, Sink, TokenSource
+from ..storage import ArraySink, Sink
 from ..storage.base.scanning import flat_pieces
 from ..storage.sources.inputs import Inputs
-from ..system.errors import ElementError
-from ..system.gpu_scope import to_host
-from ..system.wording import Advice, Phrase
 from .missing_rows import MissingRows, missing_queries
+from .nan_keys import NanKeys, checks_keys
 
 
 class NanNote:
@@ -43,32 +40,14 @@ class NanNote:
         return is_complete and not self._has_nan
 
 
-def refuse_nan_keys(problem: Problem, k: TokenSource, best: Mapping[str, Any], batch: int = 0, head: int = 0) -> None:
-    """Raise ArgumentError if a key with NaN ranks first in the ``best`` keys, which begin at ``batch`` and ``head``."""
-    is_nan = np.isnan(to_host(best["scores"][..., 0]))  # a query, a bias or a formula may also be the cause
-    if not is_nan.any():
-        return
-    listed = np.column_stack([*np.nonzero(is_nan)[:2], to_host(best["indices"][..., 0])[is_nan]])
-    vector = np.empty((1, 1, 1, k.shape[3]))
-    for entry, query_head, key in (np.unique(listed[listed[:, 2] >= 0], axis=0) + np.array([batch, head, 0])).tolist():
-        key_head = query_head * k.shape[1] // problem.query_heads
-        k.read(Range(entry, entry + 1), Range(key_head, key_head + 1), Range(key, key + 1), vector)
-        if np.isnan(vector).any():
-            sentence = f"key {key} has NaN or a missing value, so it would come first for every query that sees it"
-            mask = Advice("mask=~np.isnan(k).any(axis=-1)", "--mask and a flag for each key")
-            remedy = Phrase.of("Remove such keys, or hide them, as with ", mask, ". Give patches a fill.")
-            raise ElementError("k", f"NaN in key {key}", "numbers", remedy, sentence=sentence)
-
-
 class WatchedSink:
     """A Sink that adds each block to ``note``, blanks its missing rows, checks its keys, and passes it to ``sink``."""
 
     def __init__(self, sink: Sink, problem: Problem, inputs: Inputs, note: NanNote | None) -> None:
         self._sink = sink
-        self._problem = problem
         self._note = note
         self._missing = MissingRows.of(problem, inputs)
-        self._keys = inputs.k if _checks_keys(problem, inputs) else None
+        self._keys = NanKeys(problem, inputs) if checks_keys(problem, inputs) else None
         self._scores: dict[tuple[Range, ...], np.ndarray] = {}  # until their indices follow
 
     def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
@@ -80,13 +59,13 @@ class WatchedSink:
             self._scores[batch, heads, tokens] = block[..., :1].copy()
         elif self._keys is not None:
             best = {"scores": self._scores.pop((batch, heads, tokens)), "indices": block}
-            refuse_nan_keys(self._problem, self._keys, best, batch.start, heads.start)
+            self._keys.check(best, batch.start, heads.start, tokens.start)
         self._sink.write(name, batch, heads, tokens, block)
 
 
 def watched_sink(sink: Sink, problem: Problem, inputs: Inputs, note: NanNote | None) -> Sink:
     """Return ``sink`` itself if rows need no watching. Kernels may bypass an ArraySink: see ``finish_arrays``."""
-    is_plain = note is None and missing_queries(inputs) is None and not _checks_keys(problem, inputs)
+    is_plain = note is None and missing_queries(inputs) is None and not checks_keys(problem, inputs)
     return sink if is_plain or isinstance(sink, ArraySink) else WatchedSink(sink, problem, inputs, note)
 
 
@@ -96,11 +75,5 @@ def finish_arrays(sink: ArraySink, problem: Problem, inputs: Inputs) -> None:
     if missing is not None:
         for array in sink.arrays.values():
             missing.blank(array, Range(0, missing.cells.cell_count))
-    if _checks_keys(problem, inputs):
-        refuse_nan_keys(problem, inputs.k, sink.arrays)
-
-
-def _checks_keys(problem: Problem, inputs: Inputs) -> bool:
-    """Inputs on a GPU are exempt: a small call would have to wait for its result."""
-    is_on_host = all(source.innermost.device_index is None for source in inputs.named.values())
-    return is_on_host and Scored.of(problem.reduction).ranks_keys
+    if checks_keys(problem, inputs):
+        NanKeys(problem, inputs).check(sink.arrays)

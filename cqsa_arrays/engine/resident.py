@@ -11,6 +11,7 @@ from ..planner.groups import COLUMNS, ROWS, WHOLE
 from ..planner.kernel import InputBlock, Part
 from ..scoring.ranges import Range
 from ..system.caches import lazy_attribute
+from .nan_keys import NanKeys
 from .pages import Blocks
 from .schedule import Work
 from .states import StateStore
@@ -23,6 +24,7 @@ class Resident(ABC):
     pages: Mapping[str, Blocks]  # the resident blocks of each input
     states: StateStore | None  # None if each launch finishes its rows
     read_ahead_bytes: int | None  # beyond the next step; None if no input is read from a disk
+    nan_keys: NanKeys | None = None  # if the run checks its keys; only a CPU does so before rows are finished
 
     def begin(self, group: Group) -> None:
         """Switch to another group of heads. Finished rows of the previous one may still be being written."""

@@ -20,11 +20,14 @@ from ..planner.sizes import aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
 from ..storage import HostSource, Layout, copy_elements
+from ..storage.sources.inputs import Inputs
 from ..system.maps import heap_bytes
-from .nan_sink import refuse_nan_keys
+from .nan_keys import NanKeys
 from .progress import Progress, Silent
 
 _SILENT = Silent()
+# A call with fewer pairs ends too soon to gain from checking its keys while it runs.
+MIN_WATCHED_PAIRS = 1 << 22
 
 
 class HostStep:
@@ -36,6 +39,7 @@ class HostStep:
         self.groups = list(plan.groups)
         self._head_repeats = {name: operand.head_repeats for name, operand in plan.problem.inputs}
         self._ranks_keys = Scored.of(plan.problem.reduction).ranks_keys
+        self._watches_keys = self._ranks_keys and plan.problem.pairs >= MIN_WATCHED_PAIRS
         self.size_bytes = plan.workspace_bytes
         if not plan.no_states:  # ``finalize`` may copy the results
             self.size_bytes += plan.problem.output_bytes
@@ -57,17 +61,22 @@ class HostStep:
         """Like ``run``, and advance ``progress`` by 1 for each finished row of each head."""
         problem = self.problem
         sums = self._column_sums(outputs)
+        nan_keys = self._nan_keys(inputs) if self._watches_keys else None
         with closing(problem.reduction.host_kernel(problem, self.plan.chosen.residency, self._slots)) as kernel:
             for part, group_outputs in self.parts(inputs, outputs, sums, progress):
                 state = self.new_state(np.empty, problem.state, part, group_outputs)
                 problem.state.clear(state)
-                kernel.accumulate(part, state)
+                kernel.accumulate(part if nan_keys is None else nan_keys.watching(part, state), state)
                 Context().run(self._finish, state, group_outputs)  # as in the engine, without the caller's np.errstate
         for name, array in sums.items():
             if array is not outputs[name]:
                 Context().run(copy_elements, outputs[name], array)
         if self._ranks_keys and np.isnan(outputs["scores"][..., 0]).any():
-            refuse_nan_keys(problem, HostSource(inputs["k"], Layout("bhnd"), "k"), outputs)
+            self._nan_keys(inputs).check(outputs)
+
+    def _nan_keys(self, inputs: Mapping[str, Any]) -> NanKeys:
+        sources = {name: HostSource(array, Layout("bhnd"), name) for name, array in inputs.items()}
+        return NanKeys(self.problem, Inputs(**sources))
 
     def _column_sums(self, outputs: Mapping[str, Any]) -> dict[str, Any]:
         """Return an array of zeros for each output that is a sum for each column: the output itself, if possible."""

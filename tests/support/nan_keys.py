@@ -2,5 +2,4 @@
 
 
 def allow_nan_keys(monkeypatch):
-    for module in ("engine.nan_sink", "engine.whole_step"):
-        monkeypatch.setattr(f"cqsa_arrays.{module}.refuse_nan_keys", lambda *_: None)
+    monkeypatch.setattr("cqsa_arrays.engine.nan_keys.NanKeys._nan_pairs", lambda *_: iter(()))

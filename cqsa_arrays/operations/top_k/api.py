@@ -65,7 +65,8 @@ def top_k(
     Raises
     ------
     ArgumentError
-        As for `attention`, and if a query sees a key that contains NaN, unless an input is on a GPU.
+        As for `attention`, and if a query without NaN sees a key whose vector, bias or table entry is NaN, unless an
+        input is on a GPU.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 

@@ -23,8 +23,9 @@ from ...planner.sizes import Residency
 from ...scoring.attention import Attention
 from ...scoring.masking.condition import Condition
 from ...scoring.masking.intervals import Layers
+from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
-from ...scoring.state_layout import State
+from ...scoring.state_layout import State, rows_of_state
 from ...system.arithmetic import ceil_div
 from ..panels import PanelKernel, launches, score_variant
 from .candidates import SearchCall
@@ -42,6 +43,8 @@ MIN_PAIR_DIM = 16
 MAX_SINGLE_ROWS = 3
 # Threads that share the keys of a row each build a full list, so each gets at least this many keys per place in it.
 MIN_KEYS_PER_PLACE = 64
+# Sorted rows that are computed and reported before all others.
+LEADING_ROWS = 96
 _SCORE_FIELD = (SearchCall.score_block.offset - SearchCall.batches.offset) // 8  # in ``Descriptor.fields``
 
 
@@ -98,6 +101,15 @@ class HostTopK(PanelKernel):
         factors = score.factors(problem.head_dim) if isinstance(score, Distance) else cast(DotProduct, score).scale
         self._factors = np.full(problem.head_dim, factors, problem.compute_dtype)
 
+    def accumulate(self, part: Part, state: State) -> None:
+        rows = part.rows.tokens
+        if self._order is None or rows.start > 0 or len(rows) <= LEADING_ROWS:
+            super().accumulate(part, state)
+            return
+        # Threads begin with the last rows, where sorting puts queries with NaN. Only others get a NaN key refused.
+        for tokens in (Range(0, LEADING_ROWS), Range(LEADING_ROWS, rows.stop)):
+            super().accumulate(replace(part, rows=part.rows.part(tokens)), rows_of_state(state, tokens.slice))
+
     def compute(self, part: Part, state: State, addresses: np.ndarray, done: Done) -> None:
         attention = _by_products(part.attention) if self._code.screens else part.attention
         mask = attention.mask
@@ -108,12 +120,18 @@ class HostTopK(PanelKernel):
         order_fields = self._order_fields(part)
         blocks = [block.key_block for block in part.columns]
         by_rows = bool(self._code.score_rows)
+
+        def goes_on(rows: Range, heads: int = 1) -> None:
+            """No row is finished yet, but the caller may look at the state, and stop."""
+            if done is not None:
+                done(Range(rows.start, rows.start), heads)
+
         for launch_mask in masks:
             for inputs in launches(
                 part.rows, blocks, replace(attention, mask=launch_mask), self.chunk_rows,
                 by_rows=by_rows, folds_heads=self._folds_heads,
             ):  # fmt: skip
-                self._search(inputs, state, order_fields, addresses, done if launch_mask is masks[-1] else None)
+                self._search(inputs, state, order_fields, addresses, done if launch_mask is masks[-1] else goes_on)
 
     def _order_fields(self, part: Part) -> tuple[int, ...]:
         """Return the ``key_indices``, ``hidden_windows`` and ``query_indices`` of a ``SearchCall``."""
