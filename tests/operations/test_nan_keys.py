@@ -207,3 +207,27 @@ def test_the_call_stops_at_the_first_rows(cause, options, monkeypatch):
     with pytest.raises(cqsa.ArgumentError, match=f"^{cause}: "):
         cqsa.top_k(queries, count=2, out=out, options=cqsa.Options(threads=1, **options), **keywords)
     assert 0 < sum(rows.values()) < count / 10
+
+
+@pytest.mark.parametrize("out", [None, "out.h5"])
+def test_sorted_points_are_judged_by_their_own_entries(out, monkeypatch):
+    problems = []
+    check = nan_keys.NanKeys.check
+    monkeypatch.setattr(nan_keys.NanKeys, "check", lambda *given: problems.append(given[0]._problem) or check(*given))
+    rng = np.random.default_rng(3)
+    points = rng.random((20_000, 2))
+
+    def search(of_queries, of_keys):
+        a, b = cqsa.table(of_queries), cqsa.table(of_keys)
+        return cqsa.top_k(
+            points, points, 2, score=lambda squared_distance, query, key: -squared_distance / (a[query] * b[key]),
+            out=out, options=cqsa.Options(overwrite=True),
+        )  # fmt: skip
+
+    radii = rng.uniform(0.5, 1, 20_000)
+    missing = radii * ones_with(20_000, 1234)
+    scores, _ = search(missing, radii)
+    assert problems[0].order is not None
+    assert np.flatnonzero(np.isnan(np.array(scores)[:, 0])).tolist() == [1234]
+    with pytest.raises(cqsa.ArgumentError, match=r"^score: .* key 1234\b"):
+        search(missing, missing)

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from scipy.spatial import cKDTree
 from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, dense_scores, log_weights, radius_score, skipped
+from support.nan_keys import allow_nan_keys
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.condition import intervals_of
@@ -242,6 +243,7 @@ def test_the_plan_says_whether_a_table_allows_skipping(x, score, reason):
 @pytest.mark.parametrize("side", SIDES)
 @pytest.mark.parametrize("name", ["gaussian", "wendland", "ring", "peaked"])
 def test_top_k_finds_the_same_neighbours(verdicts, monkeypatch, name, side):
+    allow_nan_keys(monkeypatch)
     for seed in range(8):
         rng = np.random.default_rng([seed, len(name)])
         q, k, keywords, scores = drawn_call([seed, 2, len(name), SIDES.index(side)], RADIUS_FORMULAS[name], side)
