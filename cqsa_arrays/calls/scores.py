@@ -32,6 +32,7 @@ from ..system.units import counted
 from .advice import refuse_uncalled, score_advice
 from .arguments import compute_dtype, shown
 from .missing_values import blocks_of
+from .visible_bias import visible_tops
 
 # Scores q.k up to this size must stay finite when they are scaled: 1024 products of 2048 and 2048.
 MODERATE_SCORE = 2.0**32
@@ -41,6 +42,8 @@ MAX_FLOAT32_BANDWIDTH = 2.0**40
 MODERATE_BIAS = 2.0**10
 # Beyond this size they have lost the third.
 LARGE_BIAS = 2.0**14
+# Below this, a bias is taken for the -1e9 with which models hide keys.
+HIDING_BIAS = -1e9 / 2
 # A bias of pairs with more elements is sampled, unless it is in memory.
 SMALL_BIAS_ELEMENTS = 1 << 18
 _MAX_FLOATS = {name: float(np.finfo(name).max) for name in ("float32", "float64")}
@@ -218,11 +221,19 @@ def checked_bias(bias: DistanceBias | None, heads: int) -> DistanceBias | None:
 
 
 def exceeds_float32(reduction: Reduction, attention: Attention, inputs: Inputs, *, counts_mask: bool = True) -> bool:
-    """Whether the tables of the score or the bias need float64."""
+    """Whether the tables of the score or the bias need float64.
+
+    If it ``counts_mask``, it is enough that a mask might leave a query only low entries of the bias. Otherwise such a
+    query must be found, because the answer condemns what was computed in float32.
+    """
     formula = attention.score.formula
     if formula is not None and _tables_exceed_float32(formula, _needs_differences(reduction)):
         return True
-    return has_large_bias(reduction, attention, inputs.bias, counts_mask=counts_mask)
+    if not has_large_bias(reduction, attention, inputs.bias):
+        return False
+    if counts_mask or has_large_bias(reduction, attention, inputs.bias, counts_mask=False):
+        return True
+    return any(map(_is_low, visible_tops(attention, inputs, enough=-LARGE_BIAS)))
 
 
 @plan_cache(maxsize=4)  # the walks take a twentieth of a small call
@@ -246,12 +257,15 @@ def has_large_bias(
         return False
     is_masked = counts_mask and type(attention.mask) is not Full
     table = None if attention.bias is None else attention.bias.table
-    if table is not None and table.shape[1] > 1 and _loses_digits(table, is_masked):  # the one entry of ALiBi is 0
+    if table is not None and table.shape[1] > 1 and _loses_digits([table], is_masked):  # the one entry of ALiBi is 0
         return True
     given = array and as_given(array)
-    if given is None or np.can_cast(given.dtype, np.float32):
-        return False
-    return any(_loses_digits(rows, is_masked) for rows in _deciding_rows(given, is_masked))
+    return given is not None and _is_wide(given) and _loses_digits(_deciding_rows(given), is_masked)
+
+
+def _is_wide(bias: TokenSource) -> bool:
+    """Whether ``bias`` has float64 or integers. Narrower floats are no more exact than the scores."""
+    return bias.dtype.kind in "iu" or bias.holds_integers or not np.can_cast(bias.dtype, np.float32)
 
 
 def watch_rounded_bias(reduction: Reduction, bias: TokenSource | None) -> None:
@@ -269,21 +283,34 @@ def _refuse_large_rows(rows: np.ndarray) -> None:
         raise ElementError("bias", f"a row near {large[0]:.3g}", "moderate rows", remedy, sentence=sentence)
 
 
-def _is_low(entries: np.ndarray) -> np.ndarray:
+def _is_low(entries: Any) -> Any:
     """Flag the entries that are far below 0, except those with which models hide keys: -1e4, -1e9 or less."""
-    return (entries < -LARGE_BIAS) & (entries > -1e9 / 2)
+    return (entries < -LARGE_BIAS) & (entries > HIDING_BIAS)
 
 
-def _rounds_low_entries(rows: np.ndarray) -> bool:
+def _low_extremes(rows: np.ndarray) -> list[float]:
+    """Return the least and the greatest of the low entries; none if there is none."""
     low = rows[_is_low(rows)]
-    return bool(low.size and (low != low.astype(np.float32)).any())
+    return [float(low.min()), float(low.max())] if low.size else []
 
 
-def _loses_digits(rows: np.ndarray, is_masked: bool) -> bool:
+def _loses_digits(blocks: Iterable[np.ndarray], is_masked: bool) -> bool:
+    """Whether float32 would round the sums of scores and the bias in these ``blocks`` of rows, where they count.
+
+    A mask may leave a query only low entries. One round number among them is taken to hide keys.
+    """
+    low: set[float] = set()
+    for rows in blocks:
+        if is_masked:
+            low.update(_low_extremes(rows))
+        if len(low) > 1 or any(float(np.float32(entry)) != entry for entry in low) or _has_large_top(rows):
+            return True
+    return False
+
+
+def _has_large_top(rows: np.ndarray) -> bool:
     """Whether the largest entry of a row is far from 0. Rows whose keys are all hidden by a number are exempt."""
-    if is_masked and _rounds_low_entries(rows):
-        return True
-    tops = np.fmax.reduce(rows, axis=-1, keepdims=True)
+    tops = np.fmax.reduce(rows, axis=-1, keepdims=True).astype(np.float64, copy=False)
     if np.maximum.reduce(np.abs(tops), None) <= MODERATE_BIAS:
         return False
     may_be_hidden = (tops == -1e4) | (tops <= -1e9)
@@ -292,19 +319,29 @@ def _loses_digits(rows: np.ndarray, is_masked: bool) -> bool:
     return bool((np.abs(tops[~may_be_hidden]) > MODERATE_BIAS).any())
 
 
-def _deciding_rows(bias: TokenSource, is_masked: bool) -> Iterable[np.ndarray]:
-    """Return the rows of ``bias`` in blocks: a sample of many that are on disk, and one piece of a long row."""
+def _deciding_rows(bias: TokenSource) -> Iterable[np.ndarray]:
+    """Return the rows of ``bias`` in blocks: a sample of many that are on disk, and an excerpt of a long row."""
     if type(bias) is HostSource:
         if bias.array.size <= SMALL_BIAS_ELEMENTS:
             return [bias.array]
         distinct = tuple(slice(None if stride else 1) for stride in bias.array.strides)  # without broadcast copies
         bias = HostSource(bias.array[distinct], Layout("bhnd"), "bias")
     if has_key_pieces(bias):
-
-        def rank(piece: np.ndarray) -> tuple[bool, float]:
-            return is_masked and _rounds_low_entries(piece), np.fmax.reduce(piece)
-
-        return (max(KeyVectors(bias).pieces(*head), key=rank) for head in np.ndindex(bias.shape[:2]))
+        return (_excerpt(KeyVectors(bias).pieces(*head)) for head in np.ndindex(bias.shape[:2]))
     if type(bias) is HostSource or 1 in bias.shape[2:] or math.prod(bias.shape) <= SMALL_BIAS_ELEMENTS:
         return (block for _, block in blocks_of(bias))
     return few_blocks(bias, np.dtype(np.float64))
+
+
+def _excerpt(pieces: Iterable[np.ndarray]) -> np.ndarray:
+    """Return the piece of a row that has its largest entry, followed by the ``_low_extremes`` of all ``pieces``."""
+    best = np.empty(0)
+    best_top = -math.inf
+    low: list[float] = []
+    for piece in pieces:
+        low += _low_extremes(piece)
+        top = np.fmax.reduce(piece)
+        if top > best_top or not best.size:
+            best = piece
+            best_top = np.fmax(top, best_top)
+    return np.concatenate([best, low])

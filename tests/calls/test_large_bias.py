@@ -170,3 +170,84 @@ def test_an_earlier_job_in_float32_starts_over_only_if_it_is_wrong(is_wrong, mon
     else:
         cqsa.resume("out.h5")
         assert cqsa.verify("out.h5").passed
+
+
+# ---- low entries that are exact in float32, and that a mask leaves to some queries alone
+
+STEPS = KEY // 20 - 2  # the last keys have the largest entry, 0
+ROUND_NUMBERS = {
+    "window": {"bias": 2.0**20 * STEPS, "mask": cqsa.window(8, 0)},
+    "causal integers": {"bias": 10**6 * STEPS, "causal": True},
+    "short integers": {"bias": (KEY % 2 - 30_000 * (STEPS < 0)).astype("i2"), "causal": True},
+    "pairs": {"bias": np.tile(2.0**20 * STEPS, (N, 1)), "mask": cqsa.segments(KEY // 20)},
+    "mask array": {"bias": 2.0**20 * STEPS, "mask": STEPS < 0},
+    "mask function": {"bias": 2.0**20 * STEPS, "mask": lambda query, key: key // 10 == query // 10},
+    "one head": {"bias": np.stack([0 * STEPS, 2.0**20 * STEPS])[:, None], "causal": True},
+    "relative": {"bias": cqsa.relative_bias([-(2.0**21), -(2.0**20), 0]), "causal": True},
+}
+
+
+@pytest.mark.parametrize("name", ROUND_NUMBERS)
+def test_round_numbers_under_a_mask_keep_the_differences_of_the_scores(name):
+    keywords = ROUND_NUMBERS[name]
+    for result, expected in zip(results(ARRAYS, **keywords), results(ARRAYS.astype("f8"), **keywords), strict=True):
+        assert_close(result, expected.astype("f8"), 1e-5)
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+def test_low_entries_may_differ_only_from_one_piece_of_a_long_vector_to_the_next(in_file):
+    k = np.random.default_rng(1).standard_normal((300_000, 1), "f4")
+    for second, dtype in ((-1e5, "float32"), (-2e5, "float64")):
+        bias = np.zeros(len(k))
+        bias[:10] = -1e5
+        bias[-10:] = second
+        np.save("bias.npy", bias)
+        assert cqsa.statistics(k[:2], k, k, bias="bias.npy" if in_file else bias, causal=True).m.dtype == dtype
+
+
+@pytest.mark.parametrize(
+    "bias", [-1e5 * IS_PADDING, np.int16(-32768) * IS_PADDING, -(10**6) * IS_PADDING, KEY.astype("u1")]
+)
+def test_one_constant_that_hides_keys_stays_in_float32(bias):
+    assert cqsa.statistics(Q, K, V, bias=bias, causal=True).m.dtype == "float32"
+
+
+@pytest.fixture
+def as_earlier_release(monkeypatch):
+    """Return a function that makes a call in float32, and lets its job seem to be of an earlier release."""
+
+    def call(function, *arrays, **keywords):
+        with monkeypatch.context() as earlier:
+            earlier.setattr("cqsa_arrays.calls.scores.exceeds_float32", lambda *_: False)
+            function(*arrays, **keywords)
+        monkeypatch.setattr("cqsa_arrays.calls.open_inputs.__version__", "a later one")
+
+    return call
+
+
+def in_files(keywords):
+    np.save("x.npy", Q)
+    arrays = {name: value for name, value in keywords.items() if isinstance(value, np.ndarray)}
+    for name, array in arrays.items():
+        np.save(f"{name}.npy", array)
+    return keywords | {name: f"{name}.npy" for name in arrays}
+
+
+@pytest.mark.parametrize("name", ROUND_NUMBERS)
+def test_an_earlier_job_that_has_rounded_such_sums_starts_over(name, as_earlier_release):
+    as_earlier_release(stop_job, "x.npy", "x.npy", "x.npy", **in_files(ROUND_NUMBERS[name]))
+    with pytest.raises(cqsa.StorageError, match="its bias or tables need float64"):
+        cqsa.resume("out.h5")
+
+
+def test_an_earlier_job_continues_if_each_query_sees_a_moderate_entry(as_earlier_release):
+    keywords = in_files({"bias": -(2.0**12) * abs(KEY - KEY[:, None]), "causal": True})
+    as_earlier_release(stop_job, "x.npy", "x.npy", "x.npy", **keywords)
+    assert_close(cqsa.resume("out.h5")[...], cqsa.attention(Q.astype("f8"), Q, Q, **keywords), 1e-5)
+    assert cqsa.verify("out.h5").passed
+
+
+def test_verify_fails_an_earlier_output_with_rounded_sums(as_earlier_release):
+    keywords = in_files(ROUND_NUMBERS["window"]) | {"out": "out.h5", "options": cqsa.Options(durable=True)}
+    as_earlier_release(cqsa.attention, "x.npy", "x.npy", "x.npy", **keywords)
+    assert cqsa.verify("out.h5").verdict == "failed"
