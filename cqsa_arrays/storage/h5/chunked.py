@@ -25,6 +25,7 @@ from ..sources.stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
 from .deflate import chunk_inflater
 from .links import encoded, storage_errors
+from .precision import CONVERSION_BYTES, shortened_dtype
 from .slabs import (
     CHUNK_BYTES,
     CHUNKS_AT_ONCE,
@@ -60,7 +61,9 @@ class Hdf5Input(Source):
         self._label = self._stored.label
         self._owns_file = owns_file
         self.dtype = stored.dtype
-        self._inflater = chunk_inflater(dataset, stored.dtype)  # None unless gzip can be decoded outside h5py
+        is_converted = shortened_dtype(dataset.id.get_type()) is not None
+        # None unless gzip can be decoded outside h5py.
+        self._inflater = None if is_converted else chunk_inflater(dataset, stored.dtype)
         self._is_filled = fills_unwritten(dataset)
         self._threads = 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
@@ -70,7 +73,7 @@ class Hdf5Input(Source):
         self.identity = stored.identity
         self.content_key = stored.content_key
         self.nan_fill = stored.nan_fill
-        self.held_bytes = LIBRARY_BYTES
+        self.held_bytes = LIBRARY_BYTES + (CONVERSION_BYTES if is_converted else 0)
         self.touched_bytes = CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
         self._callers_file: h5py.h5f.FileID | None = None
         self._chunk_cache_bytes = 0  # HDF5's own cache

@@ -9,7 +9,7 @@ from typing import Any
 
 import h5py
 import numpy as np
-from h5py import h5d, h5f, h5s
+from h5py import h5d, h5f, h5s, h5t
 
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
@@ -25,6 +25,7 @@ from ..base.tiles import Box, intersection, key_of, moved, shape_of, split, with
 from ..flat import raw
 from ..metadata.netcdf import is_variable, unwritten_element
 from .chunkmap import has_written_chunks
+from .precision import shortened_dtype
 from .strips import LONG_RUN_BYTES, PlainChunks, has_whole_rows, run_elements
 
 METADATA_CACHE_BYTES = 96 << 10
@@ -221,7 +222,9 @@ class _SlabReader:
         self._is_filled = is_filled
         self._dtype = dtype
         self._file_space = dataset.id.get_space()
-        self._memory_type = dataset.id.get_type()
+        stored_type = dataset.id.get_type()
+        self._is_converted = shortened_dtype(stored_type) is not None
+        self._memory_type = h5t.py_create(dtype) if self._is_converted else stored_type
         self.shape = self._file_space.shape
         self.chunks = dataset.chunks
 
@@ -274,7 +277,7 @@ class _SlabReader:
         """Return ``box``, which lies in one chunk. No selection can reach the part of a chunk beyond the array."""
         corner = tuple(axis.start - axis.start % length for axis, length in zip(box, self.chunks, strict=True))
         try:
-            if not self._has_written_chunks:
+            if self._is_converted or not self._has_written_chunks:
                 return self._new_box(box)
             with h5py_lock():  # older releases of h5py do not take it here
                 _, data = self._id.read_direct_chunk(corner)

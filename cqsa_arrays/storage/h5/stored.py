@@ -42,6 +42,7 @@ from .file_path import DEFAULT_DRIVERS, path_of, status_at
 from .filters import missing_filters
 from .flags import flag_dtype, members_of, number_dtype
 from .links import decoded, storage_errors
+from .precision import shortened_dtype
 
 _CLASSES = {
     h5t.INTEGER: "integers of an unusual width",
@@ -79,7 +80,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
         refuse_empty_matlab_array(dataset, location, argument)
         flags = dtype_of_flags(dataset)
-        dtype = stored_dtype(dataset, argument) if flags is None else flags
+        dtype = _read_dtype(dataset, argument) if flags is None else flags
         properties = dataset.id.get_create_plist()  # only now that strings are refused: see ``dataset_storage``
         encoding = None if ignored_encoding else encoding_of(dataset, dtype, argument, location, is_hdf5_input=True)
         reversed_by = reversing_program(dataset) if layout is None else ""
@@ -193,6 +194,12 @@ def location_of(dataset: h5py.Dataset) -> str:
     return f"{dataset.file.filename}:{decoded(name_in_file(dataset))}"
 
 
+def _read_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
+    """Return the ``stored_dtype``, or the type to which HDF5 converts numbers of a shortened precision."""
+    shortened = shortened_dtype(dataset.id.get_type())
+    return stored_dtype(dataset, argument) if shortened is None else shortened
+
+
 def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     """Element type of ``dataset``, from its *stored* type. Raises ArgumentError if that is not supported.
 
@@ -226,7 +233,9 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
         raise ArgumentError(argument, f"{_CLASSES.get(kind, 'other values')} in {dataset.name}", expected, remedy)
     # Only floats of an unusual format remain, and bfloat16 in the other byte order.
     order = "big-endian" if stored.get_order() == h5t.ORDER_BE else "little-endian"
-    found = f"a {order} float of {size} bytes in {dataset.name}"
+    *_, exponent_bits, _, mantissa_bits = stored.get_fields() if kind == h5t.FLOAT else _BFLOAT16_FIELDS
+    bits = f"{exponent_bits} bits of exponent and {mantissa_bits} of mantissa"
+    found = f"a {order} float of {size} bytes in {dataset.name}, with {bits}"
     raise ArgumentError(argument, found, f"{NAMES} in this machine's byte order", "Convert it once with h5py.")
 
 
@@ -326,6 +335,8 @@ def _why_not_mapped(dataset: h5py.Dataset, kind: str, size: int, on_disk: bool) 
     """Why the elements, ``size`` bytes, cannot be read directly from the file; None if they can."""
     if kind != "contiguous":
         return kind
+    if shortened_dtype(dataset.id.get_type()) is not None:
+        return "numbers of a shortened precision"
     if dataset.file.driver not in DEFAULT_DRIVERS:
         return f"not a plain file (h5py driver {dataset.file.driver})"
     if not on_disk:
