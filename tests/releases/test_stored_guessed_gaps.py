@@ -28,7 +28,8 @@ def test_a_wrong_job_is_not_continued(unpack, mark, out):
     with pytest.raises(cqsa.ArgumentError, match="may be data or a missing value"):
         run_job(array, out)
     if mark != "range":  # the release has read these numbers as data
-        for advised in (array.values, array.drop_attrs().drop_encoding()):
+        unmarked = [array.drop_attrs().drop_encoding()] if mark == "nodata" else []  # the default stays in doubt
+        for advised in (array.values, *unmarked):
             with pytest.raises(cqsa.StorageError, match=r"were read as NaN.*restart=True"):
                 run_job(advised, out)
     assert cqsa.status(out).done_pairs == done_pairs

@@ -11,7 +11,7 @@ from ...system.library_internals import xarray_contents
 from ..base.dtypes import SUPPORTED, element_dtype
 from ..base.layout import Layout, parse_layout
 from ..metadata.conventions import is_read_by_xarray
-from ..metadata.shown_numbers import input_encoding
+from ..metadata.shown_numbers import has_unwritten_floats, input_encoding
 from .backing import backing_arrays
 from .host import HostSource, is_mapped
 from .sliced import LIBRARY_BYTES, element_type, is_frame
@@ -42,8 +42,7 @@ def labelled_values(array: Any, argument: str) -> LabelledValues | None:
         originals = [values]
     if values is None or not originals or any(map(is_mapped, originals)):
         return None
-    may_be_encoded = array.attrs or is_read_by_xarray(array)
-    if may_be_encoded and input_encoding(array, values.dtype, argument, values) is not None:
+    if _needs_decoding(array, values, argument):
         return None  # only slices are decoded
     element_dtype(values.dtype, argument)
     return LabelledValues(values, originals)
@@ -75,6 +74,13 @@ def labelled_source(
         source.positions = positions
         source.description = f"{argument}, in memory, reordered by its labels"
     return source
+
+
+def _needs_decoding(array: Any, values: np.ndarray, argument: str) -> bool:
+    """Whether some ``values`` of ``array`` may be missing or in doubt."""
+    if array.attrs or is_read_by_xarray(array):
+        return input_encoding(array, values.dtype, argument, values) is not None
+    return not is_frame(array) and has_unwritten_floats(values)
 
 
 def _xarray_values(array: Any, argument: str) -> np.ndarray | None:

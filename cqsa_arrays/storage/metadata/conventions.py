@@ -24,7 +24,7 @@ from ...system.wording import Choice, Phrase
 from ..base.layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
 from .dataset_names import name_in_file
 from .dataset_storage import has_sequences, has_variable_length
-from .netcdf import prefilled_default
+from .netcdf import is_variable, prefilled_default, scales_of
 from .views import viewed_dataset
 
 if TYPE_CHECKING:
@@ -200,6 +200,25 @@ def refuse_gain(array: Any, location: str, argument: str) -> None:
         if not is_geometry:
             numbers[name] = value
     _refuse_formulas(numbers, location, argument)
+
+
+def refuse_lone_scale_factor(array: Any, location: str, argument: str) -> None:
+    """Raise ArgumentError for floats in HDF5 with a scale_factor, unless dimensions or a fill value show CF's meaning.
+
+    The snapshots of cosmology give that name to the expansion of the universe.
+    """
+    dataset = dataset_behind(array)
+    if dataset is None or is_variable(dataset) or scales_of(dataset):
+        return
+    if any(normalize(name) in FILLS + NO_DATA for name in dataset.attrs):
+        return
+    found = f"floats in {location} with the attribute scale_factor = {shown(dataset.attrs['scale_factor'])}"
+    sentence = f"it has {found}, which may pack them as in netCDF, or only describe them"
+    remedy = (
+        "To use the stored numbers, open it with h5py and pass dataset[...], or rename the attribute. To unpack them,"
+        " pass the variable that netCDF4 opens, or declare a fill value: dataset.attrs['nodata'] = np.nan."
+    )
+    raise ArgumentError(argument, found, "numbers with one meaning", remedy, sentence=sentence)
 
 
 def _other_packing(array: Any) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from .conventions import (
     owner_of_attributes,
     refuse_attributes,
     refuse_gain,
+    refuse_lone_scale_factor,
     refuse_other_packing,
     shown,
     stated_attributes,
@@ -322,6 +323,8 @@ def encoding_of(
     else:
         refuse_other_packing(array, attributes, location, argument)
         refuse_attributes(array, _invalid(packing, dtype), location, argument)
+        if "scale_factor" in packing and dtype.kind not in "iu":
+            refuse_lone_scale_factor(array, location, argument)
         encoding = _unpacking(stated_attributes(array), dtype, marks, is_packed=bool(packing.keys() - {"_Unsigned"}))
     stated_fills = {name: value for name, value in marks.items() if normalize(name) in FILLS}
     if library_of(array) == "xarray":  # other spellings are in doubt
@@ -521,17 +524,27 @@ def _as_stored(value: Any, encoding: Encoding) -> list[float]:
     ]  # fmt: skip
 
 
-def stored_limits(name: str, value: Any, encoding: Encoding) -> Limits:
-    """Return the range of stored numbers that the attribute ``name`` allows."""
-    is_unpacked = encoding.is_packed and encoding.number_dtype.kind in "iu" and np.asarray(value).dtype.kind == "f"
+def states_unpacked_limits(value: Any, encoding: Encoding) -> bool:
+    """Whether the ``value`` of a valid range is in the unit of the values, as floats beside packed integers are."""
+    return encoding.is_packed and encoding.number_dtype.kind in "iu" and np.asarray(value).dtype.kind == "f"
+
+
+def stored_limits(name: str, value: Any, encoding: Encoding, *, is_unpacked: bool | None = None) -> Limits:
+    """Return the range of stored numbers that the attribute ``name`` allows.
+
+    By default, the type of its ``value`` decides whether that ``is_unpacked``.
+    """
+    if is_unpacked is None:
+        is_unpacked = states_unpacked_limits(value, encoding)
     numbers = np.ravel(value).tolist() if is_unpacked else _as_stored(value, encoding)
     low = -math.inf if normalize(name) == "validmax" else numbers[0]
     high = math.inf if normalize(name) == "validmin" else numbers[-1]
     if normalize(name) != "validrange":  # ISTP gives a limit for each component of a vector
         low = min(low, *numbers)
         high = max(high, *numbers)
-    if is_unpacked:  # floats beside packed integers are in the unit of the values. Packing rounds by half a step
+    if is_unpacked:
         low, high = sorted((limit - (encoding.offset or 0)) / (encoding.scale or 1) for limit in (low, high))
+    if is_unpacked and encoding.number_dtype.kind in "iu":  # packing rounds by half a step
         low -= 0.5
         high += 0.5
     return Limits(f"{name} = {shown(value)}", low, high)

@@ -2,6 +2,7 @@
 
 xarray applies neither ``nodata``, nor netCDF's default fill value, nor a valid range, and it keeps attributes through
 arithmetic. So nothing tells whether they still mark gaps. Arithmetic does drop the ``encoding`` of the file.
+The default fill value of floats outlasts that, and is in doubt in any variable.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from ..base.dtypes import SUPPORTED
+from ..base.dtypes import BFLOAT16, SUPPORTED
 from ..base.scanning import flat_pieces
 from .conventions import (
     CF_MISSING,
@@ -23,10 +24,13 @@ from .conventions import (
     refuse_gain,
     zero_fill_attributes,
 )
-from .doubts import DEFAULT_FILL, Doubt
+from .doubts import DEFAULT_FILL, UNWRITTEN_FLOAT, Doubt, possible_doubts
 from .encoding import Encoding, as_unpacked, encoding_of, fills_of, no_data_of
 from .netcdf import DEFAULT_FILLS
-from .valid_range import xarray_limits
+from .shown_range import range_doubts
+
+# The engine for classic netCDF leaves no key of its own in an encoding. Those for Zarr and GDAL's rasters leave these.
+_KEYS_OF_OTHER_FORMATS = ("chunks", "rasterio_dtype")
 
 
 def input_encoding(array: Any, dtype: np.dtype, argument: str, elements: np.ndarray | None = None) -> Encoding | None:
@@ -41,9 +45,20 @@ def input_encoding(array: Any, dtype: np.dtype, argument: str, elements: np.ndar
         encoding = replace(encoding, fills=tuple(fill for fill in encoding.fills if fill.number != 0))
     if library_of(array) == "xarray" and dtype.kind in "iuf":
         doubts += _unapplied_marks(array, dtype, argument)
-    if not any(elements is None or _occurs(doubt, elements) for doubt in doubts):
+    if library_of(array) == "xarray" and _holds_unwritten_floats(dtype):
+        doubts.append(UNWRITTEN_FLOAT)
+    if not doubts or (elements is not None and not _has_any(elements, doubts)):
         return encoding
     return replace(encoding or Encoding(dtype, dtype, dtype), doubts=tuple(dict.fromkeys(doubts)))
+
+
+def has_unwritten_floats(elements: np.ndarray) -> bool:
+    """Whether ``elements`` have netCDF's default fill value of floats. Nothing else is in doubt without attributes."""
+    return _holds_unwritten_floats(elements.dtype) and _has_any(elements, [UNWRITTEN_FLOAT])
+
+
+def _holds_unwritten_floats(dtype: np.dtype) -> bool:
+    return (dtype.kind == "f" and dtype.itemsize >= 4) or dtype == BFLOAT16
 
 
 def _has_computed_floats(array: Any) -> bool:
@@ -61,7 +76,7 @@ def _unapplied_marks(array: Any, dtype: np.dtype, argument: str) -> list[Doubt]:
         if marks:
             refuse_gain(array, "an array", argument)
         marks |= _other_fills(array) | _default_fill(array)
-        limits = _limits(array, argument)
+        limits = range_doubts(array, is_mask=argument.startswith("mask"))
     return [Doubt(fill.attribute, fill.number) for fill in fills_of(marks, Encoding(dtype, dtype, dtype))] + limits
 
 
@@ -70,8 +85,9 @@ def _has_encoding_of_file(array: Any) -> bool:
     return is_read_by_xarray(array) and ("source" in array.encoding or isinstance(array.encoding["dtype"], np.dtype))
 
 
-def _occurs(doubt: Doubt, elements: np.ndarray) -> bool:
-    return any(doubt.flags(piece).any() for piece in flat_pieces(elements))
+def _has_any(elements: np.ndarray, doubts: list[Doubt]) -> bool:
+    possible = possible_doubts(doubts, elements)
+    return bool(possible) and any(doubt.flags(piece).any() for piece in flat_pieces(elements) for doubt in possible)
 
 
 def _other_fills(array: Any) -> dict[str, Any]:
@@ -83,17 +99,8 @@ def _other_fills(array: Any) -> dict[str, Any]:
 def _default_fill(array: Any) -> dict[str, Any]:
     """Return netCDF's default fill value as xarray shows it, if the variable is of netCDF and names no other."""
     stored = array.encoding
-    is_netcdf = "original_shape" in stored or "chunks" not in stored  # Zarr has chunks
+    is_netcdf = "original_shape" in stored or stored.keys().isdisjoint(_KEYS_OF_OTHER_FORMATS)
     if not is_netcdf or any(name in stored or name in array.attrs for name in ("_FillValue", "_Unsigned")):
         return {}
     number = DEFAULT_FILLS.get(np.dtype(stored["dtype"]).name)
     return {} if number is None else {DEFAULT_FILL: as_unpacked(array, number)}
-
-
-def _limits(array: Any, argument: str) -> list[Doubt]:
-    """Return the numbers outside its valid range. In a mask, a 0 hides its key, whether it is a gap or a flag."""
-    largest = float(np.finfo(np.float32).max)  # an infinite limit has become the largest number of its type
-    limits = [limit for limit in xarray_limits(array) if abs(float(limit.value)) < largest]
-    if argument.startswith("mask"):
-        limits = [limit.including(0) for limit in limits]
-    return [Doubt(limit.attribute, float(limit.value), ">" if limit.is_upper else "<") for limit in limits]

@@ -56,16 +56,16 @@ def decoded_limits(attributes: Mapping[str, Any], encoding: Encoding | None) -> 
     if encoding is None:  # no attribute has any effect
         return ()
     limits = []
-    for name, value in _range_attributes(attributes).items():
+    for name, value in range_attributes(attributes).items():
         _, low, high = stored_limits(name, value, encoding)
         if normalize(name) != "validmax":
-            limits.append(_unpacked(Limit(name, False, low), encoding))
+            limits.append(unpacked_limit(Limit(name, False, low), encoding))
         if normalize(name) != "validmin":
-            limits.append(_unpacked(Limit(name, True, high), encoding))
+            limits.append(unpacked_limit(Limit(name, True, high), encoding))
     return tuple(limits)
 
 
-def _range_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
+def range_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the attributes that give a valid range in numbers. netCDF4 ignores the others too."""
     ranges = {}
     for name, value in attributes.items():
@@ -78,7 +78,7 @@ def _range_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
     return ranges
 
 
-def _unpacked(limit: Limit, encoding: Encoding) -> Limit:
+def unpacked_limit(limit: Limit, encoding: Encoding) -> Limit:
     """Decode a ``limit`` of stored numbers with the arithmetic of the labels, so that one that equals it still does."""
     number = np.array([limit.as_type(encoding.number_dtype)])
     value = number.astype(encoding.dtype)
@@ -90,26 +90,46 @@ def _unpacked(limit: Limit, encoding: Encoding) -> Limit:
     return Limit(name[:-3] + _OPPOSITES.get(name[-3:], name[-3:]), not limit.is_upper, label)
 
 
+class StatedRange(NamedTuple):
+    """The stored ``dtype`` of a variable of xarray, and the ``attributes`` that give its valid range a meaning.
+
+    Each attribute has its name, type and items. That makes the key of a cache: decoding takes a third of a small call.
+    """
+
+    dtype: np.dtype
+    attributes: tuple[tuple[str, np.dtype, tuple[Any, ...]], ...]
+
+    @staticmethod
+    def of(variable: Any, applied: Iterable[str]) -> StatedRange | None:
+        """Return that of ``variable``, with these attributes that xarray has ``applied``; None without a range."""
+        attributes = range_attributes(variable.attrs)
+        dtype = np.dtype(variable.encoding.get("dtype", variable.dtype)) if attributes else None
+        if dtype is None or dtype.kind not in "iuf":
+            return None
+        attributes |= {name: variable.encoding[name] for name in applied if name in variable.encoding}
+        arrays = {name: np.ravel(value) for name, value in attributes.items() if value is not None}
+        return StatedRange(dtype, tuple((name, own.dtype, tuple(own.tolist())) for name, own in arrays.items()))
+
+    def arrays(self) -> dict[str, np.ndarray]:
+        return {name: np.array(items, dtype) for name, dtype, items in self.attributes}
+
+    def encoding(self) -> Encoding | None:
+        """Return the encoding of the stored numbers; None if the range has no effect, or its meaning is in doubt."""
+        try:
+            return encoding_of(Undecoded(self.arrays(), self.dtype), self.dtype, "")
+        except ArgumentError:  # xarray has decoded the numbers all the same
+            return None
+
+
 def xarray_limits(variable: Any) -> tuple[Limit, ...]:
     """Return the limits of a variable of xarray, which unpacks its values, but not its valid range."""
-    attributes = _range_attributes(variable.attrs)
-    dtype = np.dtype(variable.encoding.get("dtype", variable.dtype)) if attributes else None
-    if dtype is None or dtype.kind not in "iuf":
-        return ()
-    attributes |= {name: variable.encoding[name] for name in CF_SCALING if name in variable.encoding}
-    arrays = {name: np.ravel(value) for name, value in attributes.items() if value is not None}
-    return _limits_of_numbers(dtype, tuple((name, own.dtype, tuple(own.tolist())) for name, own in arrays.items()))
+    stated = StatedRange.of(variable, CF_SCALING)
+    return () if stated is None else _limits_of(stated)
 
 
-@lru_cache(maxsize=64)  # decoding them takes a third of a small call
-def _limits_of_numbers(dtype: np.dtype, stated: tuple[tuple[str, np.dtype, tuple[Any, ...]], ...]) -> tuple[Limit, ...]:
-    """Return the limits of stored numbers of ``dtype``. Each attribute is ``stated`` by its name, type and items."""
-    attributes = {name: np.array(items, own_dtype) for name, own_dtype, items in stated}
-    try:
-        encoding = encoding_of(Undecoded(attributes, dtype), dtype, "")
-    except ArgumentError:  # the meaning of the range is in doubt, but xarray has decoded the labels
-        return ()
-    return decoded_limits(attributes, encoding)
+@lru_cache(maxsize=64)
+def _limits_of(stated: StatedRange) -> tuple[Limit, ...]:
+    return decoded_limits(stated.arrays(), stated.encoding())
 
 
 def rebased_limits(limits: Iterable[Limit], unit: TimeUnit, target: TimeUnit) -> tuple[Limit, ...]:

@@ -54,10 +54,13 @@ def assert_has_gaps(v, expected):
     assert_read_as(where_advice(refusal.value, v), expected)
     assert_read_as(v.values, v.values)
     deleted = re.search(r"del array\.attrs\['(\w+)'\]", str(refusal.value))
-    as_data = v.copy() if deleted else v.drop_encoding()
     if deleted:
+        as_data = v.copy()
         del as_data.attrs[deleted[1]]
-    assert_read_as(as_data, v.values)
+        assert_read_as(as_data, v.values)
+    elif not v.max() > 1e36 or v.encoding.get("scale_factor"):  # the default of floats needs no encoding
+        assert "array.drop_encoding()" in str(refusal.value)
+        assert_read_as(v.drop_encoding(), v.values)
     assert_read_as_without_gap(v[:19])
 
 
@@ -109,6 +112,57 @@ def test_unwritten_records_are_missing(dtype, packing, opening):
 def test_unwritten_records_of_a_classic_file_are_missing(engine, dtype):
     write_variable(dtype, COUNTS[:19], "NETCDF3_CLASSIC")
     assert_has_gaps(xr.load_dataset("v.nc", engine=engine).v, EXPECTED)
+
+
+CHANGES = {
+    "astype": lambda v: v.astype("float32"),
+    "bfloat16": lambda v: v.astype("bfloat16"),
+    "minus": lambda v: v - 0.0,
+    "stacked": lambda v: v.to_dataset().to_dataarray()[0],
+    "with NaN": lambda v: v.where(v.time != 3),
+    "stated fill": lambda v: v.assign_attrs(_FillValue=-99.0).drop_encoding(),
+}
+
+
+@pytest.mark.parametrize("opening", ["loaded", "Dask"])
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_the_default_fill_value_of_floats_is_refused_without_an_encoding(change, opening):
+    write_variable("f8", COUNTS[:19])
+    v = change(OPENINGS[opening]())
+    with pytest.raises(ArgumentError, match=r"netCDF's default _FillValue.*a mask hides them") as refusal:
+        cqsa.attention(X, X, v)
+    values = v.values.astype("f8")
+    assert_read_as(where_advice(refusal.value, v.astype("f8")), np.where(IS_GAP, np.nan, values))
+    assert_read_as(v.values, values)
+    assert_read_as_without_gap(v[:19])
+
+
+def test_the_default_fill_value_of_floats_is_refused_after_saving_and_only_behind_xarray():
+    write_variable("f8", COUNTS[:19])
+    celsius = xr.load_dataset("v.nc").v - 273.15
+    celsius.to_netcdf("saved.nc")
+    celsius.to_zarr("saved.zarr", consolidated=False)
+    for saved in (xr.load_dataset("saved.nc"), xr.open_zarr("saved.zarr", consolidated=False, chunks=None)):
+        with pytest.raises(ArgumentError, match="netCDF's default _FillValue"):
+            cqsa.attention(X, X, saved.v)
+    assert_read_as(pd.DataFrame(celsius.values), celsius.values)
+    assert_read_as(celsius * 2, celsius.values * 2)
+    assert_read_as(celsius.assign_attrs(_FillValue=celsius.values[19, 0]), EXPECTED - 273.15)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_signaling_nan_hides_no_doubtful_number(step):
+    values = np.ones(21, "f4")
+    values[5] = 15 * 2.0**119
+    values.view("u4")[[1, 19]] = 0x7F800001
+    with pytest.raises(ArgumentError, match="netCDF's default _FillValue"):
+        cqsa.attention(X[:, 0], np.arange(21.0), xr.DataArray(values[::step]))
+
+
+def test_a_saturated_pixel_of_a_geotiff_is_data():
+    image = xr.DataArray(np.where(IS_GAP, 65535, COUNTS).astype("f4"), dims=DIMS)
+    image.encoding = {"dtype": "uint16", "source": "intensity.tif", "rasterio_dtype": "uint16"}  # as in rioxarray
+    assert_read_as(image, image.values)
 
 
 def test_a_saturated_pixel_is_data_if_the_variable_was_not_filled():
@@ -188,6 +242,60 @@ def test_a_number_outside_the_range_is_refused_and_its_limits_are_data(dtype, at
     write_variable(dtype, counts, **attributes)
     values = np.where(IS_GAP, np.nan, counts) * attributes.get("scale_factor", 1) + attributes.get("add_offset", 0)
     assert_has_gaps(OPENINGS[opening](), values)
+
+
+def test_files_that_are_packed_one_by_one_are_joined_if_their_range_leaves_out_only_the_fill_value():
+    for part, offset in enumerate([270.0, 290.0, 250.0]):
+        with netCDF4.Dataset(f"part{part}.nc", "w") as file:
+            file.createDimension("time", 20 - 19 * (part > 0))
+            file.createDimension("band", 2)
+            variable = file.createVariable("v", "i2", DIMS, fill_value=-32768)
+            variable[:] = [-32767, 32767]
+            variable.setncatts({"scale_factor": 0.001, "add_offset": offset, "valid_range": np.int16([-32767, 32767])})
+    with xr.open_mfdataset("part?.nc", combine="nested", concat_dim="time") as file:
+        v = file.v[2:]
+        assert_read_as(v, v.values)
+        v.attrs["valid_range"] = np.int16([-32766, 32767])
+        with pytest.raises(ArgumentError, match="outside its attribute valid_range"):
+            cqsa.attention(X, X, v)
+
+
+def packed_by_xarray(values, valid_range, dtype="i2", **packing):
+    array = xr.DataArray(values, dims=DIMS, name="v", attrs={"valid_range": valid_range})
+    array.to_netcdf("v.nc", encoding={"v": {"dtype": dtype, "_FillValue": -9999, **packing}})
+    return xr.load_dataset("v.nc").v
+
+
+@pytest.mark.parametrize("dtype", ["i2", "f4"])
+@pytest.mark.parametrize("packing", [{"scale_factor": 0.01}, {"scale_factor": -0.03, "add_offset": 7.0}])
+def test_a_range_of_another_type_may_be_in_unpacked_numbers(packing, dtype):
+    percent = COUNTS.astype("f8")
+    percent[0] = 0, 100
+    v = packed_by_xarray(percent, [0, 100], dtype, **packing)
+    assert_read_as(v, v.values)
+    with pytest.raises(ArgumentError, match="outside its attribute valid_range"):
+        cqsa.attention(X, X, packed_by_xarray(percent, np.array([0, 100], dtype), dtype, **packing))
+    v = packed_by_xarray(np.where(IS_GAP, 101, percent), [0, 100], dtype, **packing)
+    assert_has_gaps(v, np.where(IS_GAP, np.nan, v.values))
+
+
+@pytest.mark.parametrize("valid_range", [[200, 300], [200.0, 300.0]])
+def test_a_number_between_the_two_readings_of_a_range_is_refused(valid_range):
+    for inside in (2 + COUNTS / 100, 200 + COUNTS):
+        v = packed_by_xarray(np.where(IS_GAP, 99.0, inside), valid_range, scale_factor=0.01)
+        assert_has_gaps(v, np.where(IS_GAP, np.nan, inside))
+
+
+def test_floats_that_the_stored_type_cannot_hold_are_only_unpacked_limits():
+    write_variable("u1", np.where(IS_GAP, 255, COUNTS), valid_range=[0.0, 400.0], scale_factor=2.0)
+    assert_has_gaps(xr.load_dataset("v.nc").v, EXPECTED * 2)
+
+
+def test_numbers_inside_their_range_are_not_compared_one_by_one(monkeypatch):
+    write_variable("f4", COUNTS, valid_range=[0.0, 100.0])
+    monkeypatch.setattr("cqsa_arrays.storage.metadata.doubts.Doubt.flags", lambda *_: pytest.fail("compared"))
+    for opening in OPENINGS.values():
+        assert_read_as(opening(), COUNTS)
 
 
 def test_an_infinite_limit_includes_infinity():
@@ -307,6 +415,14 @@ def test_each_call_refuses_nodata_if_it_occurs(use, is_lazy):
     with pytest.raises(ArgumentError, match="-99, which equals its attribute nodata"):
         use(array)
     use(array.where(array != -99, 1))
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+def test_each_call_refuses_the_default_fill_value_of_floats(use, is_lazy):
+    array = xr.DataArray(np.where(IS_GAP, 15 * 2.0**119, COUNTS), dims=DIMS)
+    with pytest.raises(ArgumentError, match="netCDF's default _FillValue"):
+        use(array.chunk(time=8) if is_lazy else array)
 
 
 @pytest.mark.parametrize("attribute", ["_FillValue", "missing_value", "nodata"])
