@@ -17,7 +17,7 @@ def dtype_advice(dtype: np.dtype, argument: str) -> str:
     if argument in _SEGMENT_IDS:
         return segment_advice(argument)
     if dtype.names:  # a structured type
-        numeric = [name for name in dtype.names if dtype[name].base.kind in "biuf"]  # bool, int, uint, float
+        numeric = _numeric_fields(dtype)
         return (
             "Join the fields that you need:"
             f" numpy.lib.recfunctions.structured_to_unstructured({argument}[:][{numeric}], float)."
@@ -36,6 +36,16 @@ def dtype_advice(dtype: np.dtype, argument: str) -> str:
     if dtype.kind == "m":
         return DURATIONS
     return f"Convert it explicitly, for example {argument}.astype('float64')."
+
+
+def fits_table_advice(dtype: np.dtype, argument: str) -> str:
+    """Return advice for a FITS table of astropy. It takes one name at a time, and only then applies TSCAL and TZERO."""
+    columns = f"[{argument}[name].reshape(len({argument}), -1) for name in {_numeric_fields(dtype)}]"
+    return f"Pass one column, or join those that you need: np.hstack({columns}, dtype=float)."
+
+
+def _numeric_fields(dtype: np.dtype) -> list[str]:
+    return [name for name in dtype.names or () if dtype[name].base.kind in "biuf"]  # bool, int, uint, float
 
 
 def _label_advice(argument: str) -> str:

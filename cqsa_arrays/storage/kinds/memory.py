@@ -14,6 +14,7 @@ import numpy.ma  # NumPy imports it only on first use
 from ...system.errors import ArgumentError, CqsaError
 from ...system.gpu_scope import is_cupy
 from ...system.wording import type_phrase
+from ..base.dtype_advice import fits_table_advice
 from ..base.dtypes import element_dtype
 from ..base.layout import Layout, parse_layout
 from ..boxes.memory import DeviceBoxes, HostBoxes, MappedBoxes
@@ -66,6 +67,8 @@ def as_array(array: object, argument: str) -> Any:
 def _host_array(array: object, argument: str) -> np.ndarray:
     """Return ``array`` as a NumPy array, sharing its memory if possible."""
     if isinstance(array, np.ndarray):  # np.matrix does not support four axes, and a subclass may override ``view``
+        if has_base(array, "FITS_rec"):
+            raise ArgumentError(argument, "a FITS table", EXPECTED, fits_table_advice(array.dtype, argument))
         return np.ndarray.view(array, np.ndarray)
     refuse_unreadable(array, argument)
     if isinstance(array, (list, tuple, range)):
