@@ -357,8 +357,8 @@ def _aligned(array: Argument, partners: tuple[str, ...], axes: Mapping[str, _Axe
 
 def _yields_to_keys(labels: Any, partner: str, axes: Mapping[str, _Axes]) -> bool:
     """Whether a parameter with these ``labels`` follows k, because only k has labels that can reorder it."""
-    name, letter = partner
-    wanted = axes[name].labels_of(letter)
+    letter = partner[1]
+    wanted = axes[partner[0]].labels_of(letter)
     if wanted is None:
         return True
     if _order_by_labels(labels, wanted, partner) is not None:
