@@ -28,6 +28,7 @@ from ...storage.metadata.encoding import Fill
 from ...storage.sources.box_source import DecodedBoxes
 from ...system.earlier_releases import Quirks, misread_job_error
 from ...system.errors import CqsaError
+from ...version import __version__
 from ..request import Request, unfinished_call
 
 # A fill value in the description of an input. Floats have 7 digits there.
@@ -40,8 +41,11 @@ def refuse_misread_values(request: Request, inputs: Inputs) -> None:
     if record is None:
         return
     quirks = Quirks.of_version(record.package)
+    is_trusted = request.options.check_inputs == "trust"
     if quirks.guesses_gaps_in_xarray:
         _refuse_guessed_gaps(request, inputs, record)
+    elif record.package != __version__ and not quirks.is_before_0_11 and not is_trusted:
+        _refuse_doubtful_numbers(request, inputs)
     if not quirks.is_before_0_11:
         return
     for name, array in request.arguments.items():
@@ -51,6 +55,18 @@ def refuse_misread_values(request: Request, inputs: Inputs) -> None:
         fault = misread_values(array.opened(layout, request.options), name, quirks)
         if fault is not None:
             raise misread_job_error(request.state.call_out or os.fspath(request.out), fault)
+
+
+def _refuse_doubtful_numbers(request: Request, inputs: Inputs) -> None:
+    """Raise ArgumentError for a doubtful number of xarray. The rest of the job may never read it again."""
+    for name in request.arguments.keys() & inputs.named.keys():
+        array = request.argument(name).cells
+        if not isinstance(array, XarrayArray):
+            continue
+        with closing(array.boxes()) as source:
+            if isinstance(source, DecodedBoxes) and source.encoding.doubts:
+                for box in source.small_boxes():
+                    source.read(box)
 
 
 def _refuse_guessed_gaps(request: Request, inputs: Inputs, record: PassesRecord | JobRecord) -> None:

@@ -12,6 +12,7 @@ import pandas as pd
 import pytest
 import xarray as xr
 import zarr
+from support.cases.dense import stop_job
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
@@ -475,3 +476,22 @@ def test_a_mask_whose_nodata_is_zero_has_no_doubtful_flags():
     limited = xr.load_dataarray("flags.nc").assign_attrs(valid_min=1)
     for mask in (flags, limited, "flags.nc:/flags"):
         np.testing.assert_allclose(cqsa.attention(X, X, X, mask=mask), cqsa.attention(X, X[keep], X[keep]))
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize("first", [15 * 2.0**119, 1.0])
+def test_an_earlier_job_continues_unless_it_has_read_the_default_fill_value(first, is_lazy, monkeypatch):
+    values = COUNTS.astype("f8")
+    values[0] = first
+    v = xr.DataArray(values, dims=DIMS)
+    v = v.chunk(time=8) if is_lazy else v
+    with monkeypatch.context() as earlier:
+        earlier.setattr("cqsa_arrays.storage.metadata.shown_numbers._holds_unwritten_floats", lambda _: False)
+        stop_job(X, X, v)
+    monkeypatch.setattr("cqsa_arrays.calls.checks.misread_values.__version__", "a later one")
+    if first == 1:
+        result = cqsa.attention(X, X, v, out="out.h5", options=cqsa.Options(durable=True))
+        np.testing.assert_allclose(result[...], cqsa.attention(X, X, values))
+        return
+    with pytest.raises(ArgumentError, match="netCDF's default _FillValue"):  # before it reads any block
+        stop_job(X, X, v)
