@@ -125,7 +125,9 @@ class NanKeys:
         scores = to_host(best["scores"][..., 0])
         if not np.isnan(scores.max(initial=0)):
             return
-        grid = ChunkGrid((*scores.shape, self._problem.head_dim + len(_Pairs._fields)), None, 8, token_major=False)
+        batches, head_count, row_count = scores.shape
+        numbers_per_row = self._problem.head_dim + len(_Pairs._fields)
+        grid = ChunkGrid((batches, head_count, row_count, numbers_per_row), None, 8, token_major=False)
         for box in grid.joined().boxes(*(Range(0, length) for length in scores.shape)):
             index = tuple(span.slice for span in box)
             is_nan = np.isnan(scores[index])
@@ -184,7 +186,7 @@ class NanKeys:
         key_head = self._head_of(self._keys, head)
         for run in runs_of(np.unique(keys)):
             vectors = _read(self._keys, Range(batch, batch + 1), Range(key_head, key_head + 1), run)[0, 0]
-            yield from run.start + np.flatnonzero(np.isnan(vectors).any(axis=-1))
+            yield from (run.start + np.flatnonzero(np.isnan(vectors).any(axis=-1))).tolist()
 
     def _has_nan_terms(self, variable: str, head: int, tokens: np.ndarray) -> np.ndarray:
         """Return for each of the ``tokens`` whether a part of the formula that depends only on it is NaN."""
