@@ -134,8 +134,11 @@ def attention(
     rectangular tiles. `plan` shows which method is used. The arithmetic is float64 if the inputs or ``dtype`` are, and
     otherwise float32.
 
-    If a query sees no key, its result is 0 and its log-sum-exp is -inf. A NaN in a key or value affects exactly the
-    queries that see it. A score of +inf makes the query's result NaN.
+    If a query sees no key, or only keys of the score -inf, its log-sum-exp is -inf. Its result is then 0 for dot
+    products, as in PyTorch, and NaN for a score of distances. Queries that are hidden by ``lengths(queries=)``, or by a
+    mask of the shape (Nq, 1), get 0 with any score.
+
+    A NaN in a key or value affects exactly the queries that see it. A score of +inf makes the query's result NaN.
 
     A weight below 2^-100 times the query's largest weight (2^-960 in float64) may be treated as 0. If the values are so
     large that their sum overflows, the threshold is 2^-88 (2^-948 in float64). This matters only if the values span a

@@ -14,7 +14,7 @@ from .calls.segment_meanings import DescribedIds, comparable_keys
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
 from .scoring.masking.base import ANY, FAR, Mask, building_mask
-from .scoring.masking.condition import Condition
+from .scoring.masking.condition import Condition, with_query_lengths
 from .scoring.masking.diagonals import has_one_layer
 from .scoring.masking.entry_bands import MAX_LIMIT, EntryBands, EntryCall, Limits, limits_of
 from .scoring.masking.entry_segments import segments_of_entries
@@ -148,8 +148,8 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     keys : int or array_like of shape (batch,)
         The number of keys before the padding, either one number for all batch entries or one for each entry.
     queries : int or array_like of shape (batch,), optional
-        The number of queries before the padding. Later queries see no key, so their result is 0 and their log-sum-exp
-        is -inf. By default no query counts as padding.
+        The number of queries before the padding. Later queries see no key, so their result is 0 with any score, and
+        their log-sum-exp is -inf. By default no query counts as padding.
 
     Returns
     -------
@@ -178,12 +178,15 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     key_counts = counts["keys"]
     query_counts = counts.get("queries")
     if isinstance(key_counts, int):
-        return first_tokens(key_counts, query_counts)
+        mask = first_tokens(key_counts, query_counts)
+        return mask if query_counts is None else with_query_lengths(mask, (query_counts,))
     call = EntryCall(first_tokens, (_as_tuple(key_counts), _as_tuple(query_counts)))
     most_keys = int(key_counts.max())
     most_queries = 0 if query_counts is None else int(query_counts.max())
     limits = Limits(keys=key_counts, queries=query_counts) if max(most_keys, most_queries) < MAX_LIMIT else None
-    return _per_batch_entry(call, len(key_counts), limits, (Range(most_queries, ANY.stop), Range(most_keys, ANY.stop)))
+    tokens = Range(most_queries, ANY.stop), Range(most_keys, ANY.stop)
+    of_entries = _per_batch_entry(call, len(key_counts), limits, tokens)
+    return of_entries if query_counts is None else with_query_lengths(of_entries, tuple(query_counts.tolist()))
 
 
 def _snapshot_of_ids(ids: Any, argument: str) -> DescribedIds | None:

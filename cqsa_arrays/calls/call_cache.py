@@ -35,12 +35,13 @@ from ..system.addresses import address_of
 from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
+from .empty_rows import with_empty_rows
 from .large_integers import has_large_integers
 from .masks import is_column, refuse_missing_batch, resolve_mask
 from .request import Pass, Request, Scoring
 from .scores import checked_bias, has_large_bias
 from .skipping import possible_first_pass
-from .whole_call import InputKey, WholeCall, WholeStep, attention_kernel
+from .whole_call import InputKey, WholeCall, WholeStep, attention_kernel, hidden_queries
 
 # The entries of one loop, and of all. A full cache is emptied.
 MAX_STEPS = 64
@@ -115,13 +116,15 @@ class _AttentionLoop:
             refuse_missing_batch(request, inputs)
             mask = resolve_mask(request.causal, request.mask, inputs)
         attention = Attention(mask, self.score, checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
+        request, attention = with_empty_rows(request, attention)
         checked = Pass(request, inputs, inputs.q, attention, self.outputs, began=0.0, gpus=self.gpus)
         if may_depend_on_elements(checked) or (attention.bias and has_large_bias(request.reduction, attention, None)):
             return None
         kernel = attention_kernel(checked)
         if kernel is None or kernel.size_bytes > self.checked.call.room_to_grow_bytes:
             return None
-        step = WholeStep.of(kernel, {key.name: key for key in described}, self.outputs)
+        keys = {key.name: key for key in described}
+        step = WholeStep.of(kernel, keys, self.outputs, hidden_queries(checked))
         return self.checked.with_single_step(step, attention)
 
 

@@ -4,7 +4,8 @@ This looks at the finished result, and not at what a run reads, because a job ma
 the result once if an input has a fill value or a mask or is patches, or if the score is a formula. A single run that
 has written no NaN to a disk saves that. It reads the inputs only if the result has NaN: up to their first
 missing value, and k and v at most once more to choose the advice. If q is patches with a ``fill``, its missing cells
-are NaN on purpose, and do not count.
+are NaN on purpose, and do not count. Nor do the empty rows of a mean: a file shows them by its log-sum-exp, and for
+other results the run counts them.
 """
 
 from __future__ import annotations
@@ -17,11 +18,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..engine import Inputs
+from ..engine.hidden_queries import HiddenRows
 from ..engine.missing_rows import missing_queries
-from ..planner.protocols import Blocked
+from ..planner.protocols import Blocked, Scored
+from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
-from ..storage import Argument, DiskArray, Layout, TokenSource, describe_argument, is_on_gpu
+from ..storage import Argument, DiskArray, Layout, TokenSource, dataset_in, describe_argument, is_on_gpu
 from ..storage.base.chunk_grid import ChunkGrid
 from ..storage.base.layout import Shape4
 from ..storage.boxes.nan_search import has_more_nan
@@ -109,9 +111,27 @@ def _marks_missing_values(source: TokenSource) -> bool:
     return source.has_fill_values or (isinstance(stored, SlicedInput) and stored.may_be_masked)
 
 
-def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], inputs: Inputs) -> None:
+def has_formula_with_empty_rows(checked: Pass) -> bool:
+    """Whether ``explain_infinite_scores`` would search a result in which empty rows are NaN."""
+    if checked.attention.score.formula is None or not Scored.of(checked.request.reduction).empty_is_nan:
+        return False
+    return all(source.device_index is None for source in checked.inputs.named.values())
+
+
+def must_count_empty_rows(checked: Pass) -> bool:
+    """Whether a result that is no file will be searched for NaN, and a mask, bias or formula may leave rows empty."""
+    if not Scored.of(checked.request.reduction).empty_is_nan or isinstance(checked.request.out, str):
+        return False
+    attention = checked.attention
+    hides_pairs = type(attention.mask) is not Full or attention.bias is not None or checked.inputs.bias is not None
+    if not hides_pairs and attention.score.formula is None:
+        return False
+    return has_formula_with_empty_rows(checked) or bool(filled_inputs([checked]))
+
+
+def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], first: Pass) -> None:
     """Log a warning that names the first missing value of each ``filled`` input, if one of ``results`` has NaN."""
-    if not filled or not _has_nan(results, inputs, filled[0].options):
+    if not filled or not _has_nan(results, first):
         return
     try:
         gaps = _gaps(filled)
@@ -139,7 +159,7 @@ def explain_infinite_scores(results: Mapping[str, Any], passes: Sequence[Pass]) 
     if any(source.device_index is not None for source in sources) or any(map(is_on_gpu, results.values())):
         return  # the call would have to wait for the GPU
     with suppress(CqsaError):  # the inputs cannot be read again, so nothing shows that they are finite
-        if not _has_nan(results, checked.inputs, checked.request.options) or not all(map(is_finite, sources)):
+        if not _has_nan(results, checked) or not all(map(is_finite, sources)):
             return
         advice = nan_score_advice(score.formula)
         logger.warning(
@@ -226,12 +246,39 @@ def is_finite(source: TokenSource) -> bool:
     return all(np.isfinite(block).all() for _, block in blocks_of(source))
 
 
-def _has_nan(results: Mapping[str, Any], inputs: Inputs, options: Options) -> bool:
-    """Whether any of the ``results`` of these ``inputs`` has NaN, apart from the rows of missing queries."""
-    missing = missing_queries(inputs)
+def _has_nan(results: Mapping[str, Any], first: Pass) -> bool:
+    """Whether any of the ``results`` has NaN, apart from the rows of missing queries and the empty rows."""
+    missing = missing_queries(first.inputs)
+    missing_rows = 0 if missing is None else missing.count
+    if not _has_more_nan(results, missing_rows, first):
+        return False
+    empty_rows = 0
+    with suppress(CqsaError):
+        empty_rows = _empty_rows(first)
+    return not empty_rows or _has_more_nan(results, missing_rows + empty_rows, first)
+
+
+def _empty_rows(checked: Pass) -> int:
+    """Return how many rows of the result of a finished pass are NaN because they are empty, and not missing."""
+    request = checked.request
+    if checked.empty_rows is not None:
+        count = checked.empty_rows.total()
+    elif Scored.of(request.reduction).empty_is_nan and isinstance(request.out, str):
+        lse = dataset_in(request.out, "/lse", locking=request.locking, argument="out")
+        with closing(describe_argument(lse, "out").boxes()) as source:
+            stored = source.undecoded
+            count = sum(int(np.count_nonzero(stored.read(box) == -np.inf)) for box in stored.small_boxes())
+    else:
+        return 0
+    hidden = HiddenRows.of(request.reduction, checked.attention, checked.inputs)
+    return count if hidden is None else count - hidden.count()
+
+
+def _has_more_nan(results: Mapping[str, Any], rows: int, first: Pass) -> bool:
+    """Whether any of the ``results`` has more NaN than fill this many of its ``rows``."""
+    options = first.request.options
     for result in results.values():
-        shape = tuple(result.shape)
-        intended_count = 0 if missing is None else missing.count * (math.prod(shape) // missing.cell_count)
+        intended_count = rows and rows * (math.prod(result.shape) // math.prod(first.inputs.q.shape[:3]))
         # The result is complete, even if it cannot be read again.
         with suppress(CqsaError), closing(describe_argument(result, "out").boxes()) as source:
             if source.dtype.kind in "biu":

@@ -33,9 +33,11 @@ from .chunk_advice import with_chunk_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .destinations import checked_outputs, describe_result
 from .disk_space import limit_caches
+from .empty_rows import with_empty_rows
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
 from .large_reads import plan_with_large_reads, with_reads
+from .missing_values import must_count_empty_rows
 from .netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
 from .open_inputs import open_inputs
 from .options import DEFAULTS
@@ -91,6 +93,7 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     """Open the inputs of a checked ``request``, which ``stack`` closes, and check them and its outputs."""
     began = time.monotonic()
     request, inputs, attention = open_inputs(request, stack)
+    request, attention = with_empty_rows(request, attention)
     names_budget = request.memory is not None or request.options.host_memory is not None
     if names_budget and not request.dry_run:
         stack.callback(empty_netcdf_caches, inputs)
@@ -137,7 +140,10 @@ def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:
     if not checked.gpus:
         may_spend = not (saves_memory or is_begun(request))  # a job that has begun has assigned its budget
         arguments.share_threads(checked.inputs, request.memory, request.options, may_spend=may_spend)
-    problem = arguments.build_problem(request.reduction, checked.inputs, result, checked.attention, checked.gpu)
+    reduction = request.reduction
+    if checked.gpus and must_count_empty_rows(checked):
+        reduction = Scored.of(reduction).with_nan_for_empty_rows(counts_them=True)
+    problem = arguments.build_problem(reduction, checked.inputs, result, checked.attention, checked.gpu)
     has_tokens = all(problem.rows.shape) and problem.key_tokens > 0
     if Scored.of(request.reduction).needs_pairs and has_tokens and not problem.pairs:
         remedy = "If it has an offset, check it: 0 aligns the first query with the first key."

@@ -16,6 +16,7 @@ from ..durable import JobFolder, JobRecord
 from ..durable.opening import read_job
 from ..durable.records.call_record import PassesRecord, unfinished_passes
 from ..engine import Inputs
+from ..engine.empty_rows import EmptyRowCount
 from ..planner import MASKS, Plan
 from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
@@ -275,6 +276,7 @@ class Pass:
     # Set by ``skipping``, if the pairs that matter depend on the values. It keeps them from being measured twice.
     values: Values | None = None
     advance: Callable[[float], None] | None = None  # set by ``skipping``, for the ``Resources`` of the first pass
+    empty_rows: EmptyRowCount | None = None  # its run counts them, if the result will be searched for NaN
 
     @property
     def gpu(self) -> Gpu | None:

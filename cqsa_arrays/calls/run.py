@@ -16,7 +16,9 @@ from ..durable.records.call_record import is_unfinished
 from ..durable.status import call_status
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
-from ..engine.missing_rows import missing_queries
+from ..engine.empty_rows import EmptyRowCount
+from ..engine.hidden_queries import zero_after_run, zeroing_sink
+from ..engine.missing_rows import MissingRows, missing_queries
 from ..engine.nan_sink import NanNote, finish_arrays, watched_sink
 from ..planner import Plan
 from ..storage import ArraySink, OutputFile, Sink, check_target, dataset_in, describe_argument
@@ -48,7 +50,13 @@ from .checks.likely_mistakes import check_likely_mistakes
 from .checks.result_labels import check_result_labels
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .grids import has_patches
-from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
+from .missing_values import (
+    explain_infinite_scores,
+    explain_nan,
+    filled_inputs,
+    has_formula_with_empty_rows,
+    must_count_empty_rows,
+)
 from .origins import input_paths, known_inputs, output_attributes, output_tables
 from .out_arrays import array_of, copy_result, disk_targets, given_arrays
 from .output_coordinates import file_coordinates
@@ -103,7 +111,6 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         else:
             results = _try_whole(request, passes, description)
             if results is not None:
-                explain_infinite_scores(results, passes)
                 return results
 
         jobs = plan_passes(request, passes, opened)
@@ -125,10 +132,12 @@ def _run_plain(jobs: list[Job], request: Request, opened: ExitStack) -> dict[str
     """Run a call that is not durable, and return its results where the caller expects them."""
     filled = filled_inputs(jobs)
     note = NanNote() if filled else None
+    if must_count_empty_rows(jobs[0]):
+        jobs = [replace(jobs[0], empty_rows=EmptyRowCount())]
     results = _run_jobs(jobs, opened, note)
     returned = {name: results[name] for name in request.reduction.returns}
     if note is not None and not note.rules_out_nan(returned):
-        explain_nan(returned, filled, jobs[0].inputs)
+        explain_nan(returned, filled, jobs[0])
     explain_infinite_scores(results, jobs)
     if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
         return _with_earlier_on_gpu(request, jobs, results)
@@ -199,9 +208,12 @@ def _try_whole(request: Request, passes: list[Pass], description: CallDescriptio
     if planned is None:
         return None
     call, sources = planned
-    results = call.run(request, {}, sources)
+    if has_formula_with_empty_rows(passes[0]):
+        passes = [replace(passes[0], empty_rows=EmptyRowCount())]
+    results = call.run(request, {}, sources, passes[0].empty_rows)
     if results is None:
         return None
+    explain_infinite_scores(results, passes)
     if description is not None:  # such a call has no labels
         remember(description, passes, call, sources)
         return results
@@ -281,7 +293,7 @@ def _run_durable(
     if note is not None and not is_unfinished(request.out):
         results = stored_results(request.out, request.reduction, request.locking)
         if not note.rules_out_nan(results):
-            explain_nan(results, filled, jobs[0].inputs)
+            explain_nan(results, filled, jobs[0])
     return ended, plan
 
 
@@ -464,7 +476,10 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
     """Run the plan of ``job``, which is ready, and write its outputs to ``sink`` in the caller's order."""
     problem = job.plan.problem
     wait_for_inputs(job)
-    results = OutputResults.of_plan(job.plan, watched_sink(sink, problem, job.inputs, note), accumulator)
+    if job.empty_rows is not None:
+        job.empty_rows.missing = MissingRows.of(problem, job.inputs)
+    watched = watched_sink(zeroing_sink(sink, problem, job.inputs), problem, job.inputs, note)
+    results = OutputResults.of_plan(job.plan, watched, accumulator, job.empty_rows)
     progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan
     report = None
@@ -479,4 +494,5 @@ def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None 
         finish_arrays(sink, problem, job.inputs)
     if problem.order is not None:
         problem.order.restore(sink)
+    zero_after_run(sink, problem, job.inputs)
     return report

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import numpy as np
 
 from ..engine.allocation import HEAP_BYTES
+from ..engine.empty_rows import EmptyRowCount
+from ..engine.hidden_queries import HiddenQueries
 from ..engine.progress import is_watched, progress_of_call
 from ..engine.whole_step import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
@@ -51,6 +53,7 @@ from ..system.limits import room_bytes
 from ..system.workers import stack_bytes
 from .arguments import DEFAULT_SHARE, compute_dtype, max_threads, resolve_budget
 from .destinations import gpu_of_results, result_arrays
+from .missing_values import has_formula_with_empty_rows
 from .out_arrays import copy_result, given_arrays
 from .prepare import problem_of
 from .request import Pass, Pending, Request
@@ -100,17 +103,27 @@ class InputKey(NamedTuple):
 class WholeStep(NamedTuple):
     """A pass: its kernel, the array for each of the kernel's inputs, and its outputs.
 
-    ``run`` is that of the kernel. On a GPU, it replays the kernel's launches once they are recorded.
+    ``run`` is that of the kernel. On a GPU, it replays the kernel's launches once they are recorded. The rows of
+    ``hidden`` queries are set to 0 afterwards.
     """
 
     kernel: WholeKernel
     inputs: dict[str, InputKey]
     outputs: list[Output]
     run: Callable[[Mapping[str, Any], Mapping[str, Any]], None]
+    hidden: HiddenQueries | None
 
     @classmethod
-    def of(cls, kernel: WholeKernel, inputs: dict[str, InputKey], outputs: list[Output]) -> WholeStep:
-        return cls(kernel, inputs, outputs, kernel.run)
+    def of(
+        cls, kernel: WholeKernel, inputs: dict[str, InputKey], outputs: list[Output],
+        hidden: HiddenQueries | None = None,
+    ) -> WholeStep:  # fmt: skip
+        return cls(kernel, inputs, outputs, kernel.run, hidden)
+
+
+def hidden_queries(checked: Pass) -> HiddenQueries | None:
+    """Return the queries of a pass whose rows must be set to 0."""
+    return HiddenQueries.of(checked.request.reduction, checked.attention, checked.inputs)
 
 
 def host_bytes_of(kernels: Sequence[WholeKernel]) -> int:
@@ -164,12 +177,13 @@ class WholeCall:
         return None if replayed is None else replace(self, steps=replayed)
 
     def run(
-        self, request: Request, arrays: dict[InputKey, Any], sources: Mapping[InputKey, TokenSource]
-    ) -> dict[str, Any] | None:
+        self, request: Request, arrays: dict[InputKey, Any], sources: Mapping[InputKey, TokenSource],
+        empty_rows: EmptyRowCount | None = None,
+    ) -> dict[str, Any] | None:  # fmt: skip
         """Return the results by name; None if the call needs the executor after all.
 
         The executor can show a progress bar, and work around a lack of memory or of a kernel. Kernels read ``arrays``
-        as they are; other inputs come from ``sources``.
+        as they are; other inputs come from ``sources``. Only the CPU counts ``empty_rows``.
         """
         if self.may_run_long and request.options.progress is None and is_watched():
             return None
@@ -177,7 +191,7 @@ class WholeCall:
             if self.gpu is None:
                 if sources:
                     arrays |= _host_arrays(sources, self.compute_dtype)
-                return self._run_steps(request, arrays)
+                return self._run_steps(request, arrays, empty_rows)
             with gpu_scope(self.gpu):
                 if is_capturing():
                     self._require_capturable(request, dict(arrays), sources)
@@ -207,12 +221,14 @@ class WholeCall:
                 arrays[key] = device_steps.empty_like(source) if key.is_copy else _on_gpu(source)
             for step in self.steps:
                 writes_out = step is self.steps[-1] and not self.earlier_results
-                unrecorded = step._replace(run=step.kernel.run)
+                unrecorded = step._replace(run=step.kernel.run, hidden=None)
                 results = self._run_step(unrecorded, arrays, request.out if writes_out else None, None, False)
                 for output in step.outputs:
                     arrays[InputKey(output.name)] = output.layout.logical(results[output.name])
 
-    def _run_steps(self, request: Request, arrays: dict[InputKey, Any]) -> dict[str, Any]:
+    def _run_steps(
+        self, request: Request, arrays: dict[InputKey, Any], empty_rows: EmptyRowCount | None = None
+    ) -> dict[str, Any]:
         results: dict[str, Any] = {}
         row_array = request.row_argument.given if self.gpu is None else None  # only results on the host depend on it
         progress = request.options.progress
@@ -226,20 +242,27 @@ class WholeCall:
             for name, output in self.earlier_results.items():
                 results[name] = copy_result(results[name], output, targets.pop(name))
             out = tuple(targets.values())
-        results |= self._run_step(self.steps[-1], arrays, out, row_array, progress)
+        results |= self._run_step(self.steps[-1], arrays, out, row_array, progress, empty_rows)
         for name, argument in self.library_of_result.items():
             results[name] = like(results[name], request.argument(argument).given)
         return results
 
     def _run_step(
-        self, step: WholeStep, arrays: dict[InputKey, Any], out: Any, row_array: Any, progress: bool | None
-    ) -> dict[str, Any]:
+        self, step: WholeStep, arrays: dict[InputKey, Any], out: Any, row_array: Any, progress: bool | None,
+        empty_rows: EmptyRowCount | None = None,
+    ) -> dict[str, Any]:  # fmt: skip
         results, views = result_arrays(step.outputs, out, self.gpu is not None, row_array)
         inputs = {name: arrays[key] for name, key in step.inputs.items()}
+        if empty_rows is not None:
+            views["lse"] = np.empty(views["out"].shape[:3], self.compute_dtype)
         if self.has_unknown_cost and progress is None:
             _run_with_bar(cast("HostStep", step.kernel), inputs, views)
         else:
             step.run(inputs, views)
+        if empty_rows is not None:
+            empty_rows.add(views["lse"] == -np.inf, Range(0, views["lse"].shape[2]))
+        if step.hidden is not None:
+            step.hidden.zero_whole(views["out"], inputs)
         return results
 
 
@@ -294,7 +317,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         if getattr(kernel, "replaces_passes", False):  # it needs no results of earlier ones
             steps = []
             inputs = {name: key for name, key in inputs.items() if key in sources}  # only the caller's
-        steps.append(WholeStep.of(kernel, inputs, checked.outputs))
+        steps.append(WholeStep.of(kernel, inputs, checked.outputs, hidden_queries(checked)))
         kernel_bytes = max(kernel_bytes, _needed_bytes(kernel, checked))  # the passes run one after the other
 
     dtype = _compute_dtype(passes[0])
@@ -304,6 +327,8 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
     if not gpus:  # on a GPU, the results are outside the budget
         kernel_room_bytes -= _new_output_bytes(passes)
         kernel_room_bytes -= sum(source.held_bytes for source in sources.values())  # copies that labels have reordered
+        if has_formula_with_empty_rows(passes[-1]):  # their log-sum-exp tells them from other rows of NaN
+            kernel_room_bytes -= math.prod(passes[-1].rows.shape[:3]) * (dtype.itemsize + _BOOL.itemsize)
     if kernel_bytes > kernel_room_bytes:
         return None
     may_grow = stays_short_if_doubled and _may_copy(copies, passes[-1].gpu, growth=2)

@@ -94,7 +94,7 @@ def _explain_nan(results: dict[str, DiskArray], request: Request) -> None:
     with suppress(CqsaError), computing_with(computed_in_caller), ExitStack() as opened:
         with holding_warnings():  # they were given before the job
             passes = checked_passes(request, opened)
-        explain_nan(results, filled_inputs(passes), passes[0].inputs)
+        explain_nan(results, filled_inputs(passes), passes[0])
         explain_infinite_scores(results, passes)
 
 

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from ..engine import OutputResults
+from ..engine.hidden_queries import zeroing_sink
 from ..engine.nan_sink import watched_sink
 from ..planner import Plan
 from ..storage import OutputFile, RawFile
@@ -109,7 +110,8 @@ class OpenJob:
     def results(self, journal: Journal) -> OutputResults:
         """Return the destination of finished rows, which writes them to the output and to ``journal``."""
         sink = self.output.through(PagedFile(self.output.file, journal))
-        watched = watched_sink(sink, self.plan.problem, self.setup.inputs, self.setup.note)
+        zeroing = zeroing_sink(sink, self.plan.problem, self.setup.inputs)
+        watched = watched_sink(zeroing, self.plan.problem, self.setup.inputs, self.setup.note)
         return OutputResults.of_plan(self.plan, watched)
 
     def committed_output(self, records: list[LaneRecord]) -> CommittedOutput:

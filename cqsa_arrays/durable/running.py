@@ -7,6 +7,7 @@ import secrets
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 
+from ..engine.hidden_queries import HiddenRows
 from ..storage import RawFile
 from ..storage.arguments.changes import releasing_idle_files
 from ..storage.writing import zarr_output
@@ -219,6 +220,9 @@ def _ordered_output(opened: OpenJob) -> str:
             copy_file(paths.output, copy)
             with closing(RawFile(copy, opened.output.file.label, write=True)) as file:
                 order.restore_file(opened.output, file)
+                hidden = HiddenRows.of_problem(opened.plan.problem, opened.setup.inputs)
+                if hidden is not None:
+                    hidden.zero_file(opened.output, file)
                 file.sync()
             link_once(copy, paths.ordered)
         finally:

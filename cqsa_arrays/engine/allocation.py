@@ -86,4 +86,4 @@ def allocate(
         file = stack.enter_context(closing(scratch_file(plan.budget.scratch, plan.chosen.buffer("state file"))))
     if plan.device == "cpu":
         return HostResident(plan, inputs, results, file, stack)
-    return cuda_resident.DeviceResident(plan, inputs, results.sink, file, first, stack)
+    return cuda_resident.DeviceResident(plan, inputs, results.sink, file, first, stack, results.empty_rows)

@@ -64,12 +64,12 @@ class MissingRows:
         with scope_of(block):
             bits = block.view(bits_dtype)[0, 0]
             for part in rows.split(UNPACKED_CELLS):
-                is_missing = self._within(part)
+                is_missing = self.within(part)
                 if bits.ndim > 1:
                     is_missing = is_missing[:, None]
                 xp.copyto(bits[part.within(rows)], missing_bits, where=xp.asarray(is_missing))
 
-    def _within(self, rows: Range) -> np.ndarray:
+    def within(self, rows: Range) -> np.ndarray:
         """Like ``at``, for consecutive ``rows``."""
         if self.order is None:
             return self.cells.within(rows)

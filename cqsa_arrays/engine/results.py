@@ -10,11 +10,13 @@ import numpy as np
 
 from ..planner import Group, Plan, Problem
 from ..planner.memory_table import finishes_in_place, output_block_entries, output_block_rows
+from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state
 from ..storage import Sink
 from ..storage.base.rows import paged_pieces
 from ..system.workers import Workers
+from .empty_rows import EmptyRowCount
 
 
 def heads_per_piece(problem: Problem, heads: Range, rows: Range, max_rows: int, *, is_durable: bool) -> int | None:
@@ -35,15 +37,18 @@ class OutputResults:
 
     Each of ``threads`` threads writes at most ``block_rows`` rows for each head of a group, of ``block_entries`` batch
     entries, at a time. If it ``overwrites`` states, they cannot be used afterwards. ``accumulator`` is the output
-    buffer, (B, H, Nq, Dv), if unfinished states may keep their first field there.
+    buffer, (B, H, Nq, Dv), if unfinished states may keep their first field there. If there are ``empty_rows``, the
+    states are those of attention, and are counted.
     """
 
     def __init__(
         self, problem: Problem, sink: Sink, block_rows: int, threads: int, accumulator: np.ndarray | None,
         overwrites: bool = False, block_entries: int = 1, is_durable: bool = False,
+        empty_rows: EmptyRowCount | None = None,
     ) -> None:  # fmt: skip
         self.sink = sink
         self.accumulator = accumulator
+        self.empty_rows = empty_rows
         self._problem = problem
         self._block_rows = block_rows
         self._block_entries = block_entries
@@ -52,7 +57,9 @@ class OutputResults:
         self._workers = Workers(threads, "output")
 
     @classmethod
-    def of_plan(cls, plan: Plan, sink: Sink, accumulator: np.ndarray | None = None) -> Self:
+    def of_plan(
+        cls, plan: Plan, sink: Sink, accumulator: np.ndarray | None = None, empty_rows: EmptyRowCount | None = None
+    ) -> Self:
         """Return results that take the memory which ``plan`` counts for them."""
         problem = plan.problem
         sizes = plan.chosen.residency
@@ -65,6 +72,7 @@ class OutputResults:
             overwrites=finishes_in_place(problem, sizes),
             block_entries=output_block_entries(problem, sizes),
             is_durable=plan.durability is not None,
+            empty_rows=empty_rows,
         )
 
     def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
@@ -74,6 +82,8 @@ class OutputResults:
             batch, heads, tokens = item
             index = batch.within(group.batch), heads.within(group.query_heads), tokens.within(rows)
             finished = part_of_state(state, *index)
+            if self.empty_rows is not None:
+                self.empty_rows.add(BlockStatistics(**finished).saw_no_key, tokens)
             for number, output in enumerate(self._problem.result.outputs):
                 # Only the first output can replace the first field of the state.
                 is_in_result = number == 0 and in_place

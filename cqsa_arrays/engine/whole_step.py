@@ -117,6 +117,7 @@ class HostStep:
         """
         problem = self.problem
         row_outputs = {output.name: outputs[output.name] for output in problem.result.outputs}
+        row_outputs |= {name: outputs[name] for name in problem.reduction.also_in_file if name in outputs}
         rows = Range(0, problem.query_tokens)
         columns = Range(0, problem.key_tokens)
         arrays_along: dict[Any, dict[str, Any]] = {ROWS: {}, COLUMNS: dict(sums), WHOLE: {}}

@@ -43,6 +43,19 @@ class Scored(Ability):
     ranks_keys: ClassVar[bool] = False
     # Whether its CPU kernel can compute sorted points strip by strip, so that these may lie in files.
     takes_strips: ClassVar[bool] = False
+    # Whether its first output is a weighted mean, which is undefined for an *empty* row: one without any weight.
+    is_mean: ClassVar[bool] = False
+    # Whether kernels write NaN for such a row, instead of 0.
+    empty_is_nan: ClassVar[bool] = False
+
+    @property
+    def empty_value(self) -> float:
+        """The first output of an empty row."""
+        return float("nan") if self.empty_is_nan else 0.0
+
+    def with_nan_for_empty_rows(self, *, counts_them: bool = False) -> Reduction:
+        """Return the same mean with ``empty_is_nan``. If the run ``counts_them``, its rows get states on a GPU too."""
+        raise NotImplementedError
 
     def oriented(self, problem: Problem) -> Attention:
         """Return the attention of rows over columns. The planner divides and counts the work by its mask."""

@@ -7,12 +7,14 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from ..system.json_text import plain
+from ..system.pickles import defaults_for_new_fields
 from .masking.base import Mask
 from .ranges import Range
 from .scores.bias import DistanceBias
 from .scores.score import Score, score_from_dict
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Attention:
     """Softmax attention: which keys a query sees, what their scores are, and what the distance of tokens adds to them.
@@ -29,7 +31,10 @@ class Attention:
     mask: Mask
     score: Score
     bias: DistanceBias | None = None
-    # The keys that ``to_dict`` may have.
+    # Where the padding of the queries begins, if its result differs from that of other rows without keys. There is one
+    # number, or one for each batch entry. Kernels do not need it, so parts of the attention lack it.
+    query_lengths: tuple[int, ...] = ()
+    # The keys of ``to_dict`` that decide the weights.
     facts: ClassVar[tuple[str, ...]] = ("mask", "scale", "softcap", "score", "formula", "distance_bias")
 
     def work(self, queries: Range, keys: Range) -> int:
@@ -63,13 +68,17 @@ class Attention:
     def json_record(self) -> dict[str, Any]:
         """Return ``to_dict`` as a record of ``system.json_text``."""
         bias = {} if self.bias is None else {"distance_bias": self.bias.to_dict()}
-        return {"mask": self.mask.json_record(), **self.score.to_dict(), **bias}
+        padding = {"query_lengths": list(self.query_lengths)} if self.query_lengths else {}
+        return {"mask": self.mask.json_record(), **self.score.to_dict(), **bias, **padding}
 
     @classmethod
     def from_dict(cls, stored: Mapping[str, Any]) -> Attention:
         """Return the attention that ``to_dict`` described; ``stored`` may have other entries. Raises ValueError."""
         bias = DistanceBias.from_dict(stored["distance_bias"]) if "distance_bias" in stored else None
-        return cls(Mask.from_dict(stored.get("mask")), score_from_dict(stored), bias)
+        lengths = stored.get("query_lengths", [])
+        if not isinstance(lengths, list) or not all(type(length) is int and length >= 0 for length in lengths):
+            raise ValueError(f"not lengths of queries: {str(lengths)[:200]}")
+        return cls(Mask.from_dict(stored.get("mask")), score_from_dict(stored), bias, tuple(lengths))
 
     def __str__(self) -> str:
         return f"{self.mask}{self.score}" + ("" if self.bias is None else f", {self.bias}")

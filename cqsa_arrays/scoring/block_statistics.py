@@ -164,7 +164,9 @@ class BlockStatistics(_WithOrigin):
 
     @untraced
     def output(self, dtype: Any = None, out: Array | None = None) -> Array:
-        """Return the result of attention, ``acc / l``, with shape (..., rows, Dv). It is 0 for a query that saw no key.
+        """Return the result of attention, ``acc / l``, with shape (..., rows, Dv).
+
+        It is 0 for a query that saw no key, even with a score of distances, for which `attention` gives NaN.
 
         ``dtype`` is the dtype of the result, by default that of ``acc``. ``out`` is an optional array that receives the
         quotient, and must have the dtype of ``acc``. It may be ``acc`` itself, which makes the statistics invalid.
@@ -229,7 +231,7 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     -----
     ``merge(a, b)`` and ``merge(b, a)`` agree bit for bit, except for the payloads of NaNs. Merging three or more
     statistics in a different order changes only the rounding. If a query saw no key in one argument, its statistics are
-    copied unchanged from the other argument.
+    copied unchanged from the other argument. That holds whatever its ``acc`` is, such as the NaN in an output file.
 
     References
     ----------
@@ -268,8 +270,10 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
         acc += np.multiply(b.acc, weight_b[..., None], out=np.empty_like(b.acc))
     # If one side saw no key, select the other. A weighted sum would turn -0.0 into 0.0, and -inf - -inf into NaN.
     only_a, only_b = b.saw_no_key, a.saw_no_key
+    acc = np.where(only_b[..., None], b.acc, np.where(only_a[..., None], a.acc, acc))
+    acc[only_a & only_b] = 0  # an output file may have NaN there
     return BlockStatistics(
-        acc=np.where(only_b[..., None], b.acc, np.where(only_a[..., None], a.acc, acc)),
+        acc=acc,
         m=np.where(only_b, b.m, np.where(only_a, a.m, m)),
         l=np.where(only_b, b.l, np.where(only_a, a.l, l)),
     )

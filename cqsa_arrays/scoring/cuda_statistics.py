@@ -42,7 +42,7 @@ _merged_acc = cupy.ElementwiseKernel(
     "T acc_a, T m_a, T l_a, float64 weight_a, T acc_b, T m_b, T l_b, float64 weight_b",
     "T acc",
     """
-    if (saw_no_key(m_a, l_a)) acc = acc_b;
+    if (saw_no_key(m_a, l_a)) acc = saw_no_key(m_b, l_b) ? T(0) : acc_b;
     else if (saw_no_key(m_b, l_b)) acc = acc_a;
     else acc = T(__dmul_rn(acc_a, weight_a)) + T(__dmul_rn(acc_b, weight_b));
     """,

@@ -14,7 +14,7 @@ from ..system.library_internals import dask_with_kept_locks
 from ..system.pickles import defaults_for_new_fields
 
 # The attributes beside its fields that belong to the meaning of a mask or bias.
-_ATTACHMENTS = ("_label_recipe", "_causal_offsets")
+_ATTACHMENTS = ("_label_recipe", "_causal_offsets", "_query_lengths")
 
 
 @defaults_for_new_fields
@@ -75,7 +75,8 @@ class Rebuildable:
             positions[id(operand)] = len(calls)
             calls.append((recipe.function.__qualname__, arguments))
         values = [getattr(self, field.name) for field in fields(self)]
-        return normalize_token((type(self), values, vars(self).get("_causal_offsets"), calls))
+        positions_of_queries = vars(self).get("_causal_offsets"), vars(self).get("_query_lengths")
+        return normalize_token((type(self), values, *positions_of_queries, calls))
 
 
 def recipe_of(value: object) -> Recipe | None:

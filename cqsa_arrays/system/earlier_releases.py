@@ -48,6 +48,8 @@ class Quirks:
     """It accepted inputs that are now refused, and read some as they are no longer read."""
     guesses_gaps_in_xarray: bool = False
     """It read ``nodata`` and netCDF's default fill value in a variable of xarray as NaN, and ignored a valid range."""
+    gives_zero_for_empty_means: bool = False
+    """With a score of distances, its attention was 0 for a query without any weight."""
 
     @classmethod
     def of_version(cls, version: str) -> Quirks:
@@ -69,6 +71,7 @@ class Quirks:
             leaves_bounds_unmarked=release == (0, 8),
             is_before_0_11=release < (0, 11),
             guesses_gaps_in_xarray=release == (0, 11),
+            gives_zero_for_empty_means=release < (0, 13),
         )
 
     @classmethod

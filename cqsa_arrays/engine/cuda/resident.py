@@ -21,6 +21,7 @@ from ...planner.memory_table import READER_THREADS
 from ...planner.protocols import OnGpu
 from ...planner.sizes import MEMORY
 from ...planner.spare import without_large_staging
+from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
 from ...storage.sources.inputs import Inputs
@@ -30,6 +31,7 @@ from ...system.gpu_scope import gpu_scope
 from ...system.maps import allocate
 from ...system.trace import add_span, now
 from ...system.workers import reusable_workers
+from ..empty_rows import EmptyRowCount
 from ..key_vectors import kernel_parts
 from ..pages import shared_buffers
 from ..resident import Resident
@@ -73,15 +75,16 @@ class DeviceResident(Resident):
 
     It allocates the buffers of the plan and nothing else; ``stack`` releases them. Copies of the blocks of ``first``,
     the first work of the run, start before the rest is allocated. Its streams wait for no other stream: the inputs
-    must be complete.
+    must be complete. Only rows that have states are counted among the ``empty_rows``.
     """
 
     pages: dict[str, DevicePages]
     states: DeviceStates | None
 
     def __init__(
-        self, plan: Plan, inputs: Inputs, sink: Sink, file: StateFile | None, first: Work | None, stack: ExitStack
-    ) -> None:
+        self, plan: Plan, inputs: Inputs, sink: Sink, file: StateFile | None, first: Work | None, stack: ExitStack,
+        empty_rows: EmptyRowCount | None = None,
+    ) -> None:  # fmt: skip
         def slots_of(name: str) -> list[Any]:
             return arena.take(chosen.buffer(name))
 
@@ -124,6 +127,7 @@ class DeviceResident(Resident):
         self._in_flight: deque[_Launch] = deque()
 
         # Outputs.
+        self._empty_rows = empty_rows
         self._writer: OutputWriter | None = None
         self._results: DeviceResults
         if output_staging is not None:  # threads copy finished rows off the device, and write them
@@ -201,6 +205,9 @@ class DeviceResident(Resident):
         del self._streams[group, rows]
         if self.states:
             state, release = self.states.finish(rows, stream)
+            if self._empty_rows is not None:
+                with stream:
+                    self._empty_rows.add(BlockStatistics(**state.fields).saw_no_key | state.fresh, rows)
             self._results.take(group, rows, stream, state, release)
         else:
             self._results.take(group, rows, stream, None, lambda after: None)

@@ -14,9 +14,9 @@ import cupy
 import numpy as np
 from cupy.cuda import Event, Stream, runtime
 
-from ...planner import Group, Plan
+from ...planner import Group, Plan, Problem
 from ...planner.buffers import output_slot
-from ...planner.protocols import StateOutputs
+from ...planner.protocols import Scored, StateOutputs
 from ...scoring.ranges import Range
 from ...scoring.state_layout import part_of_state
 from ...storage import ArraySink
@@ -64,7 +64,7 @@ class ResultArrays(DeviceResults):
         with stream:
             if state is None:
                 if (group, rows) not in self._launched:  # they see no key
-                    self._sink.first[index] = 0
+                    _fill_empty_rows(self._sink.first[index], problem)
                 self._launched.discard((group, rows))
             elif problem.result.on_device:
                 self._kernel.finalize(state, outputs)
@@ -178,10 +178,10 @@ class OutputTiles(_WrittenResults):
     def take(self, group: Group, rows: Range, stream: Stream, state: DeviceState | None, release: Release) -> None:
         """Have the writer's threads write the tile of the chunk ``rows``, in slices. These launches keep no state."""
         self._writer.raise_errors()
-        if rows not in self._tiles:  # no launch has asked for a tile: the rows see no key, and their output is 0
-            self.target(group, rows, rows)  # takes a slot
+        if rows not in self._tiles:  # no launch has asked for a tile: the rows see no key
+            empty_rows = self.target(group, rows, rows)  # takes a slot
             with stream:
-                self._tiles[rows].slot[...] = 0  # zero bytes are zeros of every element type
+                _fill_empty_rows(empty_rows, self._plan.problem)
         slot, tile = self._tiles.pop(rows)
         ready = stream.record()
         places = list(
@@ -205,6 +205,13 @@ class OutputTiles(_WrittenResults):
                 self._writer.write(buffer, place, {self._output.name: out}, ready)
         finally:
             was_written()
+
+
+def _fill_empty_rows(out: Any, problem: Problem) -> None:
+    """Write the output of rows that see no key, on the current stream."""
+    bits_dtype = f"u{out.itemsize}"  # CuPy cannot fill every element type
+    element = np.array(Scored.of(problem.reduction).empty_value, out.dtype)
+    out.view(bits_dtype)[...] = element.view(bits_dtype)[()]
 
 
 def _after_calls(calls: int, then: Callable[[], None]) -> Callable[[], None]:

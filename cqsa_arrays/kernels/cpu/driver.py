@@ -82,6 +82,7 @@ def compute(
     max_panels: int = 0,
     scratches: np.ndarray | None = None,
     stream: KeyStream | None = None,
+    empty_value: float = 0.0,
 ) -> None:
     """Compute the attention of ``inputs`` into ``targets``. ``acc`` is not read for rows that have seen no key yet.
 
@@ -89,6 +90,7 @@ def compute(
     ``whole`` is (rows of the whole step, keys of the whole problem), which decides that division; (0, 0) prevents it.
     ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; the default is the pool's memory.
     With a ``stream``, ``inputs`` has a single key block, of which only the shapes and strides are used.
+    If the targets are no state, ``empty_value`` is the output of a row that sees no key.
     """
     batches, heads, rows, head_dim, value_dim = shape = inputs.folded_shape
     folded_heads = inputs.folded_heads
@@ -111,8 +113,9 @@ def compute(
         item_rows = folded_item_rows(inputs, item_rows, all_heads, threads)
     items = all_heads * ceil_div(rows, item_rows)
     layer_bytes = LAYER_BYTES * inputs.layer_count
+    empty_acc = empty_value if normalizer is None else 0.0
     call = AttentionCall.layout.pack(
-        item_rows, max_panels, keys, *inputs.fields, *state_fields(acc, m, normalizer),
+        item_rows, max_panels, keys, *inputs.fields, *state_fields(acc, m, normalizer), empty_acc,
         *(stream.fields(layer_bytes, items) if stream else NO_STREAM),
     )  # fmt: skip
     progress = None if done is None else ItemProgress(done, inputs, item_rows)
@@ -126,7 +129,7 @@ def compute(
     report = progress.report if progress and segments == 1 else None
     run_items(function, call, items, threads, flops, workspace_bytes, scratch, in_parts, report)
     if segments > 1:
-        join(segment_states, *targets, threads)
+        join(segment_states, *targets, threads, empty_value)
     if progress:
         progress.finish()
 

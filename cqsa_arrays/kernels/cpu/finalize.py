@@ -6,7 +6,7 @@ import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
 from ...system.arithmetic import ceil_div
-from ...system.ir_builder import Field, Record
+from ...system.ir_builder import F64, Field, Record
 from .addresses import NO_ARRAY, state_fields, strided
 from .code import address_of
 from .codegen.emitter import Emitter
@@ -31,21 +31,24 @@ class FinalizeCall(Record):
     rows = Field()
     value_dim = Field()
     acc, m, normalizer, out, lse = (Field(Strided) for _ in range(5))
+    empty_value = Field(F64)
 
 
 def finalize(
-    state: BlockStatistics, out: np.ndarray | None = None, lse: np.ndarray | None = None, threads: int = 1
-) -> None:
+    state: BlockStatistics, out: np.ndarray | None = None, lse: np.ndarray | None = None, threads: int = 1,
+    empty_value: float = 0.0,
+) -> None:  # fmt: skip
     """Write the output to ``out`` and the log-sum-exp to ``lse``, without the GIL. Either may be None.
 
     They have the dtype and shape of ``state.acc`` (at most four axes) and ``state.m``, and may be these arrays.
+    ``empty_value`` is the output of a row that saw no key.
     """
     batches, heads, rows, value_dim = (1, 1, *state.acc.shape)[-4:]
     groups = ceil_div(rows, ITEM_ROWS)
     in_fields = state_fields(state.acc, state.m, state.l)
     out_fields = NO_ARRAY if out is None else strided(out)
     lse_fields = NO_ARRAY if lse is None else strided(lse[..., None])
-    call = FinalizeCall.layout.pack(groups, heads, rows, value_dim, *in_fields, *out_fields, *lse_fields)
+    call = FinalizeCall.layout.pack(groups, heads, rows, value_dim, *in_fields, *out_fields, *lse_fields, empty_value)
     function = address_of(finalize_rows, DTYPE_NAMES[state.acc.dtype])
     run_items(function, call, batches * heads * groups, threads, ELEMENT_FLOPS * state.m.size * (value_dim + 2))
 
@@ -65,6 +68,7 @@ def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
     acc_step, out_step = call.acc.column_stride, call.out.column_stride
     # Contiguous rows are divided a vector at a time; their tails and all other rows, a scalar at a time.
     vector_columns = e.where((acc_step == e.itemsize) & (out_step == e.itemsize), value_dim & -e.lanes, 0)
+    empty = call.empty_value.astype(e.scalar)
     in_vectors = e.value(0), vector_columns, e.lanes, e.vector
     in_scalars = vector_columns, value_dim, 1, e.scalar
     for start, stop, step, kind in (in_vectors, in_scalars):
@@ -74,10 +78,9 @@ def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
                 quotient = (acc + row * acc_stride + d * acc_step).load(kind) / divisor
                 (out + row * out_stride + d * out_step).store(quotient)
             with e.when(divisor == 0):
-                # The output of a row that saw no key is 0, not 0 / 0.
                 saw_no_key = (m + row * m_stride).load(e.scalar) == -np.inf
                 with e.when(saw_no_key), e.loop(stop, step, start) as d:
-                    (out + row * out_stride + d * out_step).store(e.value(0, kind))
+                    (out + row * out_stride + d * out_step).store(e.splat(empty) if kind is e.vector else empty)
     with e.when(call.lse.data.is_set), e.loop(count, e.lanes) as row:
         base = gather(e, evenly_spaced(e, m + row * m_stride, m_stride, count - row))
         total = gather(e, evenly_spaced(e, normalizer + row * l_stride, l_stride, count - row))

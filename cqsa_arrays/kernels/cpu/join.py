@@ -13,7 +13,7 @@ from .codegen import wide
 from .codegen.emitter import Emitter
 from .codegen.folding import Rows, evenly_spaced
 from .codegen.records import Item, JoinCall, Strided
-from .codegen.totals import merge_weights, merged_acc
+from .codegen.totals import empty_vector, merge_weights, merged_acc
 from .codegen.transpose_ir import gather, scatter
 from .codegen.work_queue import Work
 from .descriptor import DTYPE_NAMES
@@ -27,15 +27,17 @@ def load(dtype: str) -> int:
 
 
 def join(
-    parts: BlockStatistics, acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None, threads: int = 1
-) -> None:
+    parts: BlockStatistics, acc: np.ndarray, m: np.ndarray | None, normalizer: np.ndarray | None, threads: int = 1,
+    empty_value: float = 0.0,
+) -> None:  # fmt: skip
     """Merge ``parts`` (segments, B, H, rows) into a state. Without a ``normalizer``, write the output and any lse."""
     segments, batches, heads, rows = parts.m.shape
     dtype = DTYPE_NAMES[acc.dtype]
     lanes = host_tile(dtype).lanes
     groups = ceil_div(rows, lanes)
     as_batches = [array.reshape(segments * batches, *array.shape[2:]) for array in (parts.acc, parts.m, parts.l)]
-    call = JoinCall.layout.pack(groups, *parts.acc.shape, *state_fields(*as_batches), *state_fields(acc, m, normalizer))
+    target_fields = state_fields(acc, m, normalizer)
+    call = JoinCall.layout.pack(groups, *parts.acc.shape, *state_fields(*as_batches), *target_fields, empty_value)
     items = batches * heads * groups
     flops = ELEMENT_FLOPS * parts.acc.size
     workspace_bytes = segments * lanes * 8
@@ -77,6 +79,6 @@ def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
         with e.loop(call.segments) as segment:
             weighted.value += read(call.part_acc, segment, column) * e.load(work.workspace, 0, segment, e.wide)
         merged = merged_acc(e, gather(e, column_at(call.acc, column)), weighted.value, factors)
-        # A negative factor marks a row that saw no key.
-        output = e.where(factors.new < 0, 0, (weighted.value * factors.new).astype(e.scalar) / factors.normalizer)
+        mean = (weighted.value * factors.new).astype(e.scalar) / factors.normalizer
+        output = e.where(factors.new < 0, empty_vector(e, call), mean)  # a negative factor marks a row that saw no key
         scatter(e, e.where(call.normalizer.data.is_set, merged, output), column_at(call.acc, column))

@@ -50,6 +50,7 @@ CALL = np.dtype(
     + [("mask", "u8"), ("mask_rows", "u8"), ("mask_strides", STRIDES), ("mask_start", "i8"), ("mask_keys", "i8")]
     + [("constants", "f8", CONSTANTS), ("pair_step", "i8"), ("mask_step", "i8")]
     + [("kept_scores", "u8"), *((name, "i4") for name in ("first_block", "kept_blocks", "kept_tiles", "loads_scores"))]
+    + [("empty_value", "f8")]
 )
 
 
@@ -79,10 +80,14 @@ def copy_call(call: np.ndarray) -> np.ndarray:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Where finished rows go: ``out`` (batch, heads, rows, Dv) of any float type, ``lse`` (batch, heads, rows)."""
+    """Where finished rows go: ``out`` (batch, heads, rows, Dv) of any float type, ``lse`` (batch, heads, rows).
+
+    ``empty_value`` is the output of a row that saw no key.
+    """
 
     out: Any
     lse: Any | None
+    empty_value: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +166,7 @@ def pack_call(
     if finish is not None:
         entry.out = finish.out.data.ptr
         entry.out_kind = _KIND_OF_DTYPE[finish.out.dtype]
+        entry.empty_value = finish.empty_value
         arrays["out"] = finish.out
         if finish.lse is not None:
             entry.lse = finish.lse.data.ptr

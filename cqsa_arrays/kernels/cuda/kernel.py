@@ -346,7 +346,8 @@ def _rows_of_state(state: BlockStatistics, rows: slice) -> BlockStatistics:
 
 
 def _rows_of_finish(finish: Finish, rows: slice) -> Finish:
-    return Finish(finish.out[:, :, rows], None if finish.lse is None else finish.lse[:, :, rows])
+    lse = None if finish.lse is None else finish.lse[:, :, rows]
+    return Finish(finish.out[:, :, rows], lse, finish.empty_value)
 
 
 def resident_blocks(variant: Variant) -> int:

@@ -245,6 +245,7 @@ class HostWhole:
     needs_panels: bool
     size_bytes: int
     accumulator_bytes: int
+    empty_value: float = 0.0
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         q = inputs["q"]
@@ -262,9 +263,9 @@ class HostWhole:
         elif result.dtype == q.dtype and result.flags.aligned:
             self._launch(inputs, outputs.get("out"), outputs.get("lse"), None)
         else:
-            computed = {name: np.empty(result.shape, q.dtype) for name in outputs}
-            self.run(inputs, computed)
-            Context().run(copy_elements, result, *computed.values())  # as in the engine, without np.errstate
+            computed = np.empty(result.shape, q.dtype)
+            self.run(inputs, {**outputs, next(iter(outputs)): computed})
+            Context().run(copy_elements, result, computed)  # as in the engine, without np.errstate
 
     def _run_each_mask(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         """Launch the same groups of heads as a plan would: they decide the segments of the keys, and so the bits."""
@@ -322,7 +323,8 @@ class HostWhole:
             keys_per_row = 1 + attention.work(Range(0, rows), Range(0, keys)) // rows
             max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * keys_per_row * (head_dim + value_dim))
             max_panels = min(max_panels, scratch_panels(tile, rows, head_dim, value_dim))
-        driver.compute(launch, (acc, m, normalizer), self.threads, (rows, keys), None, max_panels)
+        targets = acc, m, normalizer
+        driver.compute(launch, targets, self.threads, (rows, keys), None, max_panels, empty_value=self.empty_value)
         if acc is not out:
             out[...] = acc
 

@@ -14,7 +14,7 @@ from ...kernels.cuda.window_kernel import WindowKernel
 from ...planner import Problem
 from ...planner.buffers import max_launch_keys
 from ...planner.kernel import Part, Slots
-from ...planner.protocols import OnGpu
+from ...planner.protocols import OnGpu, Scored
 from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
 from .workspace import partial_buffer
@@ -41,16 +41,17 @@ class DeviceAttention(QueuedKernel):
         super().__init__(problem)
         self._kernel = _kernel_of(problem, sizes, slots_of)
         self._max_keys = max_launch_keys(problem, sizes)
+        self._empty_value = Scored.of(problem.reduction).empty_value
 
     def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
         rows = part.rows
         statistics = None if state is None else BlockStatistics(**state.fields)
         blocks = [block.key_block for block in part.columns]
+        finish = None if out is None else Finish(out, None, self._empty_value)
         return self._kernel.accumulate(
             rows["q"], rows.tokens.start, blocks, statistics, attention=part.attention,
             bias=rows.arrays.get("bias"), masks=rows.masks, first_key=rows.first_key,
-            fresh=state is None or state.fresh, finish=None if out is None else Finish(out, None), loaded=loaded,
-            max_keys=self._max_keys,
+            fresh=state is None or state.fresh, finish=finish, loaded=loaded, max_keys=self._max_keys,
         )  # fmt: skip
 
     def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:
@@ -63,4 +64,5 @@ class DeviceAttention(QueuedKernel):
             return
         # Without values, nothing is written to ``out``, so any array will do.
         out = outputs["out"] if "out" in outputs else outputs["lse"][..., None]
-        self._kernel.finish(BlockStatistics(**state.fields), Finish(out, outputs.get("lse")), fresh=state.fresh)
+        finish = Finish(out, outputs.get("lse"), self._empty_value)
+        self._kernel.finish(BlockStatistics(**state.fields), finish, fresh=state.fresh)

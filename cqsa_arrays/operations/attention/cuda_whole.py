@@ -42,7 +42,7 @@ class DeviceWhole:
 
     def __init__(
         self, inputs: Inputs, attention: Attention, *, keeps_state: bool, returns_state: bool,
-        section: Section | None = None,
+        section: Section | None = None, empty_value: float = 0.0,
     ) -> None:  # fmt: skip
         """Size the workspace. Without a state of acc, m and l, one launch writes the finished output.
 
@@ -58,6 +58,7 @@ class DeviceWhole:
         self.bias_dtype = None if inputs.bias is None else dtype_name(inputs.bias.dtype)
         self._section = section or Section(0, 0, rows, keys)
         self._dtype = dtype
+        self._empty_value = empty_value
         self._real = "f8" if dtype == "float64" else "f4"
         self._rows_per_key_head = rows * heads // key_heads
         # Each layer, and each tile of a condition, is a launch that adds to the state.
@@ -125,10 +126,10 @@ class DeviceWhole:
             kernel.accumulate(
                 q, self._section.first_row, blocks, state, attention=self.attention, bias=inputs.get("bias"),
                 masks=[inputs[name] for name in self._mask_names], fresh=True,
-                finish=None if fields else Finish(out, None),
+                finish=None if fields else Finish(out, None, self._empty_value),
             )  # fmt: skip
         if state is not None and out is not None:
-            kernel.finish(state, Finish(out, lse), fresh=False)
+            kernel.finish(state, Finish(out, lse, self._empty_value), fresh=False)
 
     def _score_memory(self, tables: Any | None) -> ScoreMemory:
         """Allocate a slot for the numbers of the score, and room for its tables unless they are given."""

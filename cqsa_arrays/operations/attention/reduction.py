@@ -73,12 +73,17 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
 
     kind = "attention"
     also_in_file = ("lse",)
-    accumulates_in_output = calibrates = takes_patches = takes_strips = True
+    accumulates_in_output = calibrates = takes_patches = takes_strips = is_mean = True
     relevance: ClassVar[Relevance] = WEIGHTED_SUMS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
     cpu_kernels: ClassVar[tuple[str, ...]] = VECTOR, NUMBA, SYMMETRIC
     uses_numba: bool = field(default=False, repr=False)  # type: ignore[misc]
+    empty_is_nan: bool = field(default=False, repr=False, kw_only=True)  # type: ignore[misc]
+    counts_empty_rows: bool = field(default=False, repr=False, kw_only=True)
+
+    def with_nan_for_empty_rows(self, *, counts_them: bool = False) -> SoftmaxAttention:
+        return replace(self, empty_is_nan=True, counts_empty_rows=counts_them)
 
     def with_numba(self) -> SoftmaxAttention:
         return replace(self, uses_numba=True)
@@ -195,7 +200,10 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             return None
         if gpu:
             keeps_state = "out" not in self.returns
-            return cuda_whole.DeviceWhole(inputs, attention, keeps_state=keeps_state, returns_state=self.returns_state)
+            return cuda_whole.DeviceWhole(
+                inputs, attention, keeps_state=keeps_state, returns_state=self.returns_state,
+                empty_value=self.empty_value,
+            )  # fmt: skip
         value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
         prefers_symmetric_plan = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)
         if prefers_symmetric_plan or max(q.shape[3], value_dim) > MAX_DIM:
@@ -208,7 +216,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         folded = folded_heads(q.shape[2], q.shape[1] // inputs.k.shape[1], mask_by_head=mask.by_head)
         size_bytes = overhead_bytes(dtype, q.shape, value_dim, threads, folded)
         accumulator_bytes = math.prod(q.shape[:3]) * value_dim * (8 if dtype == "float64" else 4)
-        return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes, accumulator_bytes)
+        return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes, accumulator_bytes, self.empty_value)
 
     def walked_window(self, problem: Problem) -> WalkedWindow | None:
         if problem.grid is None or self.window_obstacle(problem, gpu=True):
@@ -232,6 +240,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
     def finishes_in_one_launch(self, problem: Problem) -> bool:
         if problem.result.row_scalars:  # a file: a job that is saved in the middle of a chunk needs its states
             return False
+        if self.counts_empty_rows:  # only their states tell them from other rows of NaN
+            return False
         if self.walked_window(problem):
             return True
         mask = problem.attention.mask
@@ -249,9 +259,14 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             if name == "lse":
                 cpu_finalize.finalize(statistics, lse=result)
             else:
-                cpu_finalize.finalize(statistics, out=result)
+                cpu_finalize.finalize(statistics, out=result, empty_value=self.empty_value)
             return result
-        return statistics.lse() if name == "lse" else statistics.output(out=statistics.acc if in_place else None)
+        if name == "lse":
+            return statistics.lse()
+        out = statistics.output(out=statistics.acc if in_place else None)
+        if self.empty_is_nan:
+            out[statistics.saw_no_key] = np.nan
+        return out
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
         return {"out": exact_rows.expected_attention(sample, loops=not self.uses_numba)}
@@ -264,7 +279,7 @@ class Statistics(SoftmaxAttention):
     kind = "attention.statistics"
     returns: ClassVar[tuple[str, ...]] = "acc", "m", "l"
     returns_state = True
-    keeps_library = needs_pairs = calibrates = takes_patches = False
+    keeps_library = needs_pairs = calibrates = takes_patches = is_mean = False
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return statistics_fields(inputs.v.shape[3], compute)
@@ -283,7 +298,7 @@ class LogSumExp(SoftmaxAttention):
     relevance = NORMALIZER
     returns = ("lse",)
     finishes_in_field = "m"
-    accumulates_in_output = keeps_library = needs_pairs = calibrates = False
+    accumulates_in_output = keeps_library = needs_pairs = calibrates = is_mean = False
 
     @property
     def inputs(self) -> tuple[Input, ...]:

@@ -30,7 +30,7 @@ class KernelProduct(SoftmaxAttention):
     relevance: Relevance = field(default=NORMALIZER, repr=False)  # type: ignore[misc]
 
     kind = "kernel_matrix"
-    accumulates_in_output = needs_pairs = calibrates = takes_patches = takes_strips = False
+    accumulates_in_output = needs_pairs = calibrates = takes_patches = takes_strips = is_mean = False
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return cuda.DeviceProduct(problem, sizes, slots_of)

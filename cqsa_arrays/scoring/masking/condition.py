@@ -150,8 +150,9 @@ class Condition(Mask):
 
     def _with_leaves(self, leaves: Mapping[Any, Any]) -> Condition:
         mask = replace(self, node=substituted(self.node, leaves))
-        if "_causal_offsets" in vars(self):
-            vars(mask)["_causal_offsets"] = vars(self)["_causal_offsets"]
+        for name in ("_causal_offsets", "_query_lengths"):
+            if name in vars(self):
+                vars(mask)[name] = vars(self)[name]
         return mask
 
     def shifted(self, rows: int) -> Mask:
@@ -279,15 +280,35 @@ def combined(operation: str, one: Mask, other: Any) -> Mask:
         nodes = [tree_of(one), tree_of(other)]
     mask = Condition(joined_by(operation, nodes), intervals) if nodes else intervals
     if operation == "and" and not isinstance(mask, Causal):
-        offsets = _common_offsets(causal_offsets(one), causal_offsets(other))
+        offsets = _smaller_of_each(causal_offsets(one), causal_offsets(other))
         if offsets:
             mask = copy.copy(mask)  # it may be one of the operands
             vars(mask)["_causal_offsets"] = offsets
+    lengths = _combined_lengths(operation, attached_query_lengths(one), attached_query_lengths(other))
+    return mask if lengths == attached_query_lengths(mask) else with_query_lengths(mask, lengths)
+
+
+def _combined_lengths(operation: str, first: tuple[int, ...], second: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the lengths of the queries of an intersection or a union, from those of its operands."""
+    if operation == "and":
+        return _smaller_of_each(first, second)
+    return tuple(np.maximum(first, second).tolist()) if first and second else ()
+
+
+def with_query_lengths(mask: Mask, lengths: tuple[int, ...]) -> Mask:
+    """Return ``mask`` with a note of where the padding of its queries begins, which its intervals do not tell."""
+    mask = copy.copy(mask)  # it may be shared
+    vars(mask)["_query_lengths"] = lengths
     return mask
 
 
-def _common_offsets(first: tuple[int, ...], second: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the causal offsets of an intersection, from those of its operands."""
+def attached_query_lengths(mask: Mask) -> tuple[int, ...]:
+    """Return the lengths of ``with_query_lengths``; () for other masks."""
+    return tuple(vars(mask).get("_query_lengths", ()))
+
+
+def _smaller_of_each(first: tuple[int, ...], second: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the causal offsets or the lengths of an intersection, from those of its operands."""
     if first and second:
         return tuple(np.minimum(first, second).tolist())
     return first or second

@@ -83,7 +83,7 @@ class Causal(BandMask):
     """Query i sees the keys ``j <= i + offset``.
 
     Offset 0 aligns the diagonal to the top left corner; ``offset = Nk - Nq`` aligns it to the bottom right one, as a
-    decoder that continues a sequence needs it. Rows that see no key have output 0 and log-sum-exp -inf.
+    decoder that continues a sequence needs it.
     """
 
     offset: int = 0

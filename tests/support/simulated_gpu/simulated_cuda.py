@@ -403,6 +403,7 @@ class Function:
         share = np.where(empty, 1, normalizer)
         out = array_at(call["out"], (*rows, value_dim), (*call["out_strides"], 1), KINDS[int(call["out_kind"])])
         out[...] = (acc / share[..., None]).astype(out.dtype)
+        out[empty] = call["empty_value"]
         if call["lse"]:
             lse = array_at(call["lse"], rows, call["lse_strides"], self._real)
             lse[...] = np.where(empty, -np.inf, m + log(share))

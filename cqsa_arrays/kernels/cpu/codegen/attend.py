@@ -18,7 +18,7 @@ from . import wide
 from .emitter import Emitter
 from .panels import groups, scored_blocks
 from .records import AttentionCall, CacheBlock, Item, Panel, attention_item
-from .totals import merge_weights, merged_acc, state_rows
+from .totals import empty_vector, merge_weights, merged_acc, state_rows
 from .transpose_ir import to_lanes, to_rows
 from .vector_ir import copy_values, values, weights
 from .work_queue import Work
@@ -254,12 +254,13 @@ def _write_vector(
                     e.store(merged_acc(e, e.load(acc, column, 0), total(column), factors), acc, column, 0)
             with fresh:
                 divisor = e.where(has_state, 1, factors.normalizer)
-                kept_bits = e.where(saw_no_key, 0, e.splat(e.value(-1, e.integer)))  # rows without keys become 0
+                kept_bits = e.where(saw_no_key, 0, e.splat(e.value(-1, e.integer)))
+                empty_bits = e.where(saw_no_key, empty_vector(e, call), 0).view(e.integer)
                 factor = unit.load(e.wide) * factors.new
 
                 def write(scaled: Value, column: Value) -> None:
                     result = scaled.astype(e.scalar) / divisor
-                    e.store((result.view(e.integer) & kept_bits).view(e.scalar), acc, column, 0)
+                    e.store((result.view(e.integer) & kept_bits | empty_bits).view(e.scalar), acc, column, 0)
 
                 with e.either(from_sums) as (of_sums, of_totals):
                     with of_sums, e.loop(value_dim) as column:

@@ -25,7 +25,7 @@ from .diagonal_runs import DiagonalCall, DiagonalRun, GridAxis, IdTable, query_l
 from .emitter import Emitter
 from .folding import evenly_spaced
 from .records import Item, Keys, Strided, item_of
-from .totals import merge_weights, merged_acc
+from .totals import empty_vector, merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
 from .visible import bounds, piece_of, pieces
 from .work_queue import Work
@@ -466,5 +466,5 @@ def _write_line(e: Emitter, call: DiagonalCall, item: Item, line: QueryLine, pan
                         e.store(merged_acc(e, e.load(panel, column, 0), total(column + 1), factors), panel, column, 0)
                 with into_output, e.loop(value_dim) as column:
                     result = (total(column + 1) * factors.new).astype(e.scalar) / factors.normalizer
-                    e.store(e.where(factors.new < 0, 0, result), panel, column, 0)
+                    e.store(e.where(factors.new < 0, empty_vector(e, call), result), panel, column, 0)
             to_rows(e, panel, out, value_dim)

@@ -98,6 +98,7 @@ class AttentionCall(KernelCall):
     """
 
     acc, m, normalizer = Field(Strided), Field(Strided), Field(Strided)
+    empty_value = Field(F64)  # what a row that saw no key gets in ``acc``; it must be 0 for a state
     stream = Field(Stream)
 
 
@@ -119,6 +120,7 @@ class JoinCall(Record):
     acc = Field(Strided)
     m = Field(Strided)
     normalizer = Field(Strided)
+    empty_value = Field(F64)  # the output of a row that saw no key
 
 
 class Item(Record):

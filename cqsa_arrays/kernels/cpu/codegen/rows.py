@@ -19,7 +19,7 @@ from .emitter import Emitter
 from .folding import place_of, row_of
 from .records import AttentionCall, CacheBlock, Item, attention_item, key_blocks
 from .row_ir import STEP_KEYS, Step, add_step, new_lanes, read_biases, sum_bytes, vector_start
-from .totals import Factors, merge_weights, merged_acc
+from .totals import Factors, empty_vector, merge_weights, merged_acc
 from .visible import bounds, piece_of
 from .work_queue import Work
 
@@ -206,4 +206,4 @@ def _write_rows(
                 with output:
                     saw_no_key = row_factors.new < 0
                     mean = (total * row_factors.new).astype(e.scalar) / row_factors.normalizer
-                    target.store(e.where(saw_no_key, 0, mean))
+                    target.store(e.where(saw_no_key, empty_vector(e, call), mean))

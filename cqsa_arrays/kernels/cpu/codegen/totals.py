@@ -101,6 +101,11 @@ def log_sum_exp(e: Emitter, m: Value, normalizer: Value) -> Value:
     return (m.astype(F64) + wide.log(e, normalizer.astype(F64))).astype(e.scalar)
 
 
+def empty_vector(e: Emitter, call: TargetCall) -> Value:
+    """Emit the result of rows that saw no key."""
+    return e.splat(call.empty_value.astype(e.scalar))
+
+
 def merged_acc(e: Emitter, acc: Value, totals: Value, factors: Factors) -> Value:
     """Emit the new acc. The old one is ignored in rows that had seen no key."""
     added = totals * factors.new

@@ -115,6 +115,8 @@ struct Call {
     int kept_blocks;
     int kept_tiles;
     int loads_scores;
+
+    double empty_value;                 // the output of a row that saw no key
 };
 
 // In some kernels of tiled/, the rows are keys. They read bias and mask arrays across the contiguous axis.

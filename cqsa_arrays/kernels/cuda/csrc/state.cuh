@@ -137,6 +137,7 @@ __device__ __forceinline__ void end_element(
     int64 index = state_element_of(call, call.acc_strides, place, row) + column;
     REAL value = merge_element<REAL, TOTAL>(end, accumulated, end.has_old ? acc[index] : REAL(0));
     if (call.out) {
+        if (!end.has_old && !end.has_new) value = REAL(call.empty_value);
         store_element(call.out, call.out_kind, element_of(call.out_strides, place, row) + column, value);
     } else {
         acc[index] = value;
@@ -189,8 +190,9 @@ __device__ __forceinline__ void end_elements(
     // Without an old state, the factor is applied while storing. Otherwise `merge_element` applies it.
     const REAL factor = end.has_old || !end.has_new ? REAL(1) : REAL(end.new_factor);
     if (!end.has_old && !end.has_new) {  // the row has seen no key in any launch
+        const REAL empty = call.out ? REAL(call.empty_value) : REAL(0);
 #pragma unroll
-        for (int n = 0; n < COUNT; ++n) value(n) = 0;  // a weight of 0 times an infinite value may have left a NaN
+        for (int n = 0; n < COUNT; ++n) value(n) = empty;  // a weight of 0 times an infinite value may have left a NaN
     }
     if (end.has_old) {
         const REAL* before = static_cast<const REAL*>(call.acc) + acc_index;

@@ -1,0 +1,76 @@
+"""With a score of distances, a GPU gives NaN for a query without any weight, and 0 for a hidden query."""
+
+import numpy as np
+import pytest
+from support.cases.empty_row_cases import drawn_case, series_with_gap
+
+import cqsa_arrays as cqsa
+
+cupy = pytest.importorskip("cupy")
+pytestmark = pytest.mark.usefixtures("gpu")
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.mock_ci(cases="2")
+def test_arrays_on_the_gpu_and_on_the_host(seed, caplog):
+    case = drawn_case(seed, queries=20, keys=24)
+    for _ in range(3):  # the last call is replayed
+        case.check(cqsa.attention(*map(cupy.asarray, case.arrays), **case.keywords))
+    case.check(cqsa.attention(*case.arrays, **case.keywords, device="cuda:0"))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(("dim", "value_dim", "dtype"), [(2, 1, "f2"), (40, 40, "f4"), (40, 40, "f8"), (40, 300, "f2")])
+def test_each_kernel_and_chunks_without_a_launch(dim, value_dim, dtype):
+    x = np.zeros((24, dim), dtype)
+    v = np.ones((24, value_dim), dtype)
+    keywords = {"score": cqsa.gaussian(1), "mask": cqsa.causal(-13)}
+    expected = np.where(np.arange(24)[:, None] < 13, np.nan, v)
+    options = cqsa.Options(chunks=7)
+    results = (
+        cqsa.attention(*map(cupy.asarray, (x, x, v)), **keywords).get(),
+        cqsa.attention(*map(cupy.asarray, (x, x, v)), **keywords, options=options).get(),
+        cqsa.attention(x, x, v, **keywords, device="cuda:0", options=options),
+    )
+    for result in results:
+        np.testing.assert_allclose(result, expected, rtol=1e-3, equal_nan=True)
+
+
+@pytest.mark.parametrize(("seed", "options"), [(3, {}), (2, {"durable": True, "chunks": 3, "lanes": 2})])
+def test_files(seed, options, tmp_path, caplog):
+    case = drawn_case(seed, queries=20, keys=24)
+    options = cqsa.Options(**options)
+    case.check(cqsa.attention(*case.arrays, **case.keywords, device="cuda:0", out=tmp_path / "o.h5", options=options))
+    assert not caplog.text
+
+
+def test_a_window_in_a_grid():
+    image = np.ones((6, 7), "f4")
+    is_key = np.arange(42) >= 21
+    inside = np.arange(42)[:, None] >= 7
+    rows = cqsa.patches(image, 3)
+    mask = cqsa.grid_window(image.shape, 1) & is_key & inside
+    result = cqsa.attention(rows, rows, cqsa.patches(image, 1), score=cqsa.gaussian(1), mask=mask, device="cuda:0")
+    np.testing.assert_allclose(result[:, 3], [0, np.nan, 1, 1, 1, 1], rtol=1e-6, equal_nan=True)
+
+
+def test_empty_rows_are_no_missing_values_but_do_not_conceal_them(caplog):
+    times, values, keywords = series_with_gap()
+    assert np.isnan(cqsa.attention(times, times, values, **keywords, device="cuda:0")).sum() == 11
+    assert not caplog.text
+    values[59] = np.ma.masked
+    cqsa.attention(times, times, values, **keywords, device="cuda:0")
+    assert "missing values were read as NaN" in caplog.text
+
+
+def test_stored_empty_rows_go_back_in():
+    x = cupy.arange(8.0)[:, None]
+    keywords = {"score": cqsa.gaussian(1), "mask": cqsa.causal(-2)}
+    lse = cqsa.log_sum_exp(x, x, **keywords)
+    stored = cqsa.BlockStatistics(cqsa.attention(x, x, x, **keywords), lse, cupy.ones_like(lse))
+    assert np.isfinite(cqsa.merge(stored, stored).acc.get()).all()
+    expected = cqsa.attention_backward(x, x, x, x + 1, **keywords)
+    for gradient, exact in zip(
+        cqsa.attention_backward(x, x, x, x + 1, **keywords, forward=stored), expected, strict=True
+    ):
+        np.testing.assert_allclose(gradient.get(), exact.get(), atol=1e-12, equal_nan=False)
