@@ -21,7 +21,7 @@ _COLUMNS_AS_HEADS = (
 )
 _COLUMN_BY_COLUMN = "Pass one column of v at a time, and hide its own gaps with a mask"
 _ALSO_KEYS = "Each mask must also hide the keys with gaps in k"
-_NO_KEY = "A query that then sees no key gets 0"
+_NO_KEY = "A query that then sees no key gets 0, or NaN with a score of distances"
 _NO_VALUES = "All of v is missing, so no mask can help"
 _NO_COMPLETE_KEY = (
     "Every key has a gap in k, so a mask would hide them all. Drop the columns of q and k that have the most gaps, or"

@@ -15,6 +15,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import distributed
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable import Share
+from cqsa_arrays.verification.partial import verify_partial
 
 SEEDS = range(15)
 X = np.arange(8.0)[:, None]
@@ -98,7 +99,7 @@ def test_a_resumed_job_knows_its_padded_queries(seed):
     options = cqsa.Options(durable=True, lanes=2, cover="rectangular")
     request = cqsa.attention.request(*saved(case.arrays), **case.keywords, out="out.h5", options=options)
     work_on(request, Share(most_lanes=1, finishes=False))
-    assert cqsa.verify("out.h5").passed
+    assert verify_partial("out.h5").passed
     case.check(cqsa.resume("out.h5"))
     assert cqsa.verify("out.h5").passed
 

@@ -115,7 +115,7 @@ def test_random_calls_with_a_fill(seed, monkeypatch, caplog):
 
         close = {"atol": 2e-5 if dtype == "f4" else 1e-12, "err_msg": str(case)}
         for got, exact in [
-            (out, weighted_means(scores, values[:, None])[:, 0]),
+            (out, weighted_means(scores, values[:, None], empty=np.nan)[:, 0]),
             (lse, logsumexp(scores, axis=1)),
             (best[..., 0], scores.max(axis=1)),
         ]:

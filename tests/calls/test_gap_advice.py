@@ -18,7 +18,7 @@ TIMES = np.arange(float(TOKENS))[:, None]
 SCORE = cqsa.gaussian(3)
 
 MASK = "To leave them out, hide their keys with a mask"
-NO_KEY = "A query that then sees no key gets 0"
+NO_KEY = "A query that then sees no key gets 0, or NaN with a score of distances"
 UNEVEN = "The gaps in v differ from column to column, so one mask would also hide valid values, or all keys"
 AS_HEADS = (
     "Make the columns heads: pass v with the shape (columns, keys, 1), broadcast q and k to (columns, tokens,"
@@ -53,15 +53,15 @@ def stations(*leading):
 
 
 def smoothed(q, k, v):
-    """The weighted mean of the valid values of each column at the complete keys; 0 if there are none."""
+    """The weighted mean of the valid values of each column at the complete keys; NaN if there are none."""
     squares = ((q[..., :, None, :] - k[..., None, :, :]) ** 2).sum(axis=-1)
     weights = np.nan_to_num(np.exp(-squares / 18))
     totals = weights @ np.isfinite(v)
-    return weights @ np.nan_to_num(v) / np.where(totals == 0, 1, totals)
+    return weights @ np.nan_to_num(v) / np.where(totals == 0, np.nan, totals)
 
 
 def assert_right(actual, expected):
-    np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-12, equal_nan=False)
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-12, equal_nan=True)
 
 
 def advice(caplog):

@@ -314,7 +314,7 @@ def test_a_mask_longer_than_a_staging_buffer_is_uploaded_once(short_tiles, uploa
     call["mask"] &= cqsa.patches(is_sea, 1) if as_patches else is_sea.ravel()
     shown = patch_cases.near_pairs(VOLUME.shape, 1, False) & is_sea.ravel()
     scores = patch_cases.gaussian_scores(patch_cases.rows_by_numpy(VOLUME, 3), 1.5, shown)
-    expected = patch_cases.weighted_means(scores, VOLUME.reshape(-1, 1))
+    expected = patch_cases.weighted_means(scores, VOLUME.reshape(-1, 1), empty=np.nan)
     with empty_caches():
         assert cqsa.plan(**call).chosen.buffer("pieces").slot_bytes < is_sea.nbytes
         np.testing.assert_allclose(cqsa.attention(**call).ravel(), expected.ravel(), rtol=2e-6)

@@ -62,6 +62,7 @@ def test_any_transposed_attention(seed):
         arrays = tuple(np.atleast_2d(array).mT for name, array in job.request.arrays.items() if name in MASKS)
     bias = np.atleast_2d(bias).mT if isinstance(bias, np.ndarray) else None
     case.arrays, case.scores, case.shown = [k, q, q], case.scores.mT, case.shown.mT
+    case.hidden_queries = case.hidden_keys
     request = attention_request(q=k, k=q, v=q, attention=Attention.from_dict(stored), bias=bias)
     with prepared(request.with_arrays(dict(zip(MASKS, arrays, strict=False)))) as job:
         assert_close(compute(job)[0]["out"], case.expected())

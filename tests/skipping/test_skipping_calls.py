@@ -329,7 +329,7 @@ def test_a_search_lets_go_of_its_inputs_without_the_garbage_collector(verdicts, 
 
 @pytest.mark.parametrize("keywords", [{"score": epanechnikov}, {"score": NARROW, "mask": np.zeros(3000, bool)}])
 def test_a_call_in_which_no_pair_matters_gives_empty_rows(verdicts, keywords):
-    assert not assert_same(cqsa.attention, OTHERS + 2, X, VALUES, **keywords).any()
+    assert np.isnan(assert_same(cqsa.attention, OTHERS + 2, X, VALUES, **keywords)).all()
     assert (assert_same(cqsa.top_k, OTHERS + 2, X, 3, **keywords, tolerance=0)[1] == -1).all()
     assert not assert_same(cqsa.column_sums, OTHERS + 2, X, **keywords).any()
     assert skipped(verdicts, "sorted", 4, share=1e-9)

@@ -119,7 +119,7 @@ def exact(q, k, v, score, bias):
     scores = np.where(bias > -np.inf, bias - squares * factor**2, -np.inf)
     best = scores.max(axis=3, keepdims=True)
     weights = np.exp(scores - best)
-    return np.where(best == -np.inf, 0, weights @ v / weights.sum(axis=3, keepdims=True)), best
+    return weights @ v / weights.sum(axis=3, keepdims=True), best
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -147,6 +147,9 @@ def test_order_runs_and_pairs_do_not_depend_on_the_budget(found, monkeypatch, se
         masks = [intervals_of(verdict.live).of(*head) for verdict in found]
         assert masks[1].pairs(rows, keys) == masks[0].pairs(rows, keys)
     expected, best = exact(*inputs, arguments["score"], bias)
+    for part in getattr(arguments.get("mask"), "arrays", []):
+        if part.array.shape[3] == 1:  # it hides queries
+            expected = np.where(part.array, expected, 0)
     tolerance = 64 * np.finfo(q.dtype).eps * (1 + np.abs(np.nan_to_num(best, neginf=0)))
     for result in (in_memory, in_files):
         np.testing.assert_array_equal(np.isnan(result), np.isnan(expected))

@@ -126,7 +126,8 @@ def test_random_grids_hide_nan_behind_masks_and_biases_of_the_keys(dtype, launch
         q[0, rng.integers(grid.cells)] = k[0, rng.integers(grid.cells)] = v[1, rng.integers(grid.cells)] = np.nan
         launches.clear()
         out = cqsa.attention(q, k, v, mask=mask, bias=bias, score=cqsa.gaussian(2))
-        assert_close(out, softmax_mean(bias - squares(q, k, 2) / 2, shown, v)[0])
+        means, _ = softmax_mean(bias - squares(q, k, 2) / 2, shown, v)
+        assert_close(out, np.where(shown.any(axis=-1, keepdims=True), means, np.nan))
         assert launches
 
 

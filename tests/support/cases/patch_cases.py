@@ -68,13 +68,14 @@ def near_pairs(grid, radius, wraps=False):
     return shown
 
 
-def weighted_means(scores, values):
-    """Return attention in float64. Hidden values have no effect, and a row without keys is 0."""
+def weighted_means(scores, values, empty=0.0):
+    """Return attention in float64. Hidden values have no effect, and a row without keys is ``empty``."""
     shown = ~np.isneginf(scores)
     top = np.where(shown.any(axis=1), scores.max(axis=1), 0)
     weights = np.exp(scores - top[:, None])
     sums = np.stack([np.where(shown, weights * column, 0).sum(axis=1) for column in values.T.astype("f8")], axis=1)
-    return sums / np.where(shown.any(axis=1), weights.sum(axis=1), 1)[:, None]
+    means = sums / np.where(shown.any(axis=1), weights.sum(axis=1), 1)[:, None]
+    return np.where(shown.any(axis=1, keepdims=True), means, empty)
 
 
 def nonlocal_means(array, size, radius, bandwidth):

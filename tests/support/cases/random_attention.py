@@ -3,6 +3,7 @@
 import inspect
 from dataclasses import dataclass
 from functools import partial
+from inspect import signature
 from operator import and_, or_
 
 import numpy as np
@@ -11,6 +12,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.expressions.integers import values
 from cqsa_arrays.scoring.masking.condition import Condition, as_mask
 from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.scoring.scores.score import Distance
 
 
 def pairs_of(mask, queries, keys):
@@ -38,13 +40,27 @@ def broadcasting(rng, shape):
 
 
 def random_mask(rng, shape, place, depth=2):
-    """Return a mask or an array, and its booleans. ``place`` puts an array where the call finds it."""
-    (batch, heads, queries, keys), (b, _, i, j) = shape, np.indices(shape, sparse=True)
+    """Return a mask or an array, its booleans, and what its vectors decide. ``place`` puts an array for the call.
+
+    The last is (2, *shape), for its columns and for its rows: 1 where they alone show a pair, -1 where they hide it.
+    """
     if depth and rng.random() < 0.7:
-        (one, first), (other, second) = (random_mask(rng, shape, place, depth - 1) for _ in range(2))
+        (one, first, by_one), (other, second, by_other) = (random_mask(rng, shape, place, depth - 1) for _ in range(2))
         operator = pick(rng, [and_, or_])
         mask, shown = operator(one, other if isinstance(one, cqsa.Mask) else as_mask(other)), operator(first, second)
-        return (~mask, ~shown) if rng.random() < 0.15 else (mask, shown)
+        decided = (np.minimum if operator is and_ else np.maximum)(by_one, by_other)
+        return (~mask, ~shown, -decided) if rng.random() < 0.15 else (mask, shown, decided)
+    mask, shown = simple_mask(rng, shape, place)
+    decided = np.zeros((2, *shape), np.int8)
+    if not isinstance(mask, cqsa.Mask):
+        for side, vector_shape in enumerate([(shape[2], 1), (1, shape[3])]):
+            if np.atleast_2d(shown).shape[-2:] == vector_shape:
+                decided[side] = np.where(shown, 1, -1)
+    return mask, shown, decided
+
+
+def simple_mask(rng, shape, place):
+    (batch, heads, queries, keys), (b, _, i, j) = shape, np.indices(shape, sparse=True)
     n = int(rng.integers(2, 30))
     match rng.integers(8):
         case 0:
@@ -106,13 +122,18 @@ class Case:
     arguments: dict
     scores: np.ndarray
     shown: np.ndarray
+    hidden_queries: np.ndarray  # (batch, heads, queries), by columns in the mask
+    hidden_keys: np.ndarray  # likewise, by rows
 
     def expected(self):
-        """Rows that see a NaN are NaN; rows that see nothing are 0."""
+        """Rows that see a NaN are NaN; rows that see nothing are 0, or NaN for distances unless they are hidden."""
         scores = np.where(self.shown, self.scores, -np.inf)
         v = np.repeat(self.arrays[2].astype("f8"), scores.shape[1] // self.arrays[2].shape[1], axis=1)
         weights = np.exp(scores - scores.max(-1, keepdims=True, initial=-1e300))
         out = weights @ np.nan_to_num(v) / np.maximum(weights.sum(-1, keepdims=True), 1e-300)
+        score = self.arguments.get("score")
+        if isinstance(score, Distance) or (score and "squared_distance" in signature(score).parameters):
+            out[~self.shown.any(-1) & ~self.hidden_queries] = np.nan
         return np.where(self.shown.astype(float) @ np.isnan(v), np.nan, out)
 
 
@@ -129,7 +150,7 @@ def random_case(seed, shape=(2, 2, 210, 270), dtype="f4", dim=8, place=lambda ar
         k[0, 0, rng.integers(keys), 0] = v[-1, -1, rng.integers(keys), 1] = np.nan
     shown = np.False_
     while not shown.any():
-        (mask, shown), causal = random_mask(rng, shape, place), rng.random() < 0.3
+        (mask, shown, decided), causal = random_mask(rng, shape, place), rng.random() < 0.3
         shown = np.broadcast_to(shown & ((j <= i) | (not causal)), shape)
     wide, arguments = q.astype("f8"), {"mask": mask, "causal": causal}
     scores = wide @ k.astype("f8").swapaxes(2, 3) / dim**0.5
@@ -141,4 +162,4 @@ def random_case(seed, shape=(2, 2, 210, 270), dtype="f4", dim=8, place=lambda ar
         more, scores = pick(rng, [({}, scores), *built_in, traced, traced, traced])
         bias, added = pick(rng, [(None, 0), (cqsa.alibi(0.02, 3), -0.02 * abs(i + 3 - j)), (place(added), added)])
         arguments, scores = arguments | more | {"bias": bias}, scores + added
-    return Case([q, k, v], arguments, scores, shown)
+    return Case([q, k, v], arguments, scores, shown, decided[0, ..., 0] < 0, decided[1, :, :, 0] < 0)

@@ -84,7 +84,7 @@ def check_patches(call):
     shape = *case.grid, *case.channels
     out = call.draw_out((shape, call.setup.dtype))
     result = call.run(cqsa.attention, patches, patches, cqsa.patches(placed, 1, axes=case.axes), **keywords, **out)
-    expected = patch_cases.weighted_means(scores, values).reshape(shape)
+    expected = patch_cases.weighted_means(scores, values, empty=np.nan).reshape(shape)
     magnitudes = patch_cases.weighted_means(scores, abs(values)).reshape(shape)
     allowed = call.tolerance * magnitudes + SMALLEST.get(call.setup.dtype, 0)
     assert_within("out", call.received(result, placed), expected, allowed)

@@ -29,7 +29,7 @@ def check(call):
 def assert_within(name, found, expected, allowed):
     assert found.shape == expected.shape, name
     with np.errstate(invalid="ignore"):
-        is_right = (found == expected) | (abs(found - expected) <= allowed)
+        is_right = (found == expected) | (abs(found - expected) <= allowed) | (np.isnan(found) & np.isnan(expected))
     if not is_right.all():
         index = tuple(np.argwhere(~is_right)[0].tolist())
         raise AssertionError(f"{name}: {(~is_right).sum()} are wrong; {found[index]} at {index} for {expected[index]}")
@@ -80,6 +80,8 @@ def attention(call):
     else:
         out = call.draw_out((expected.shape, call.setup.dtype))
         result = call.run(cqsa.attention, *problem.placed, **problem.keywords, **out)
+        if problem.scores.is_distance:
+            expected[problem.lse == -np.inf] = np.nan
     allowed = call.tolerance * (problem.weights @ abs(problem.v)) + SMALLEST.get(call.setup.dtype, 0)
     assert_within("out", call.received(result, q), expected, allowed)
 

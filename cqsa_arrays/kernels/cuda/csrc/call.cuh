@@ -5,7 +5,7 @@
 //
 //   score   s_j = scale * q . k_j, or the result of score.cuh      for keys  low(row) <= j < high(row)
 //   state   l = sum exp(s_j - m),  acc = sum exp(s_j - m) v_j      m is chosen so that l is near 1; acc is row-major
-//   output  acc / l,  lse = m + log(l)  (natural logarithm)        a row that saw no key: output 0, lse -inf
+//   output  acc / l,  lse = m + log(l)  (natural logarithm)        a row that saw no key: empty_value, lse -inf
 //
 //           pieces[0]        pieces[1]       keys, piece by piece, in tiles of BLOCK_KEYS
 //   rows  +---+---+---+    +---+---+--
