@@ -96,7 +96,7 @@ def test_random_calls(seed):
 
         assert (out.shape, out.dtype) == (case.grid + case.channels, array.dtype), case
         tolerance = 2e-5 if array.dtype == "f4" else 1e-12
-        expected = weighted_means(scores, value_rows)
+        expected = weighted_means(scores, value_rows, empty=np.nan)
         np.testing.assert_allclose(out.reshape(expected.shape), expected, atol=tolerance, err_msg=str(case))
         assert cqsa.verify(out, rows, rows, cells, rows=8, **arguments).passed
         arguments.pop("memory", None)

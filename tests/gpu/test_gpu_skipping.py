@@ -75,7 +75,9 @@ def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: 
     assert skipped(verdicts, method, passes)
     expected = function(*arrays, **keywords, device="cpu", options=cqsa.Options(skip=False))
     for result, wanted in zip(*((x if isinstance(x, tuple) else (x,)) for x in (results, expected)), strict=True):
-        np.testing.assert_allclose(result.get(), wanted, 0, 1e-4 * np.abs(wanted).max() * (wanted.dtype.kind == "f"))
+        np.testing.assert_allclose(
+            result.get(), wanted, 0, 1e-4 * np.nanmax(np.abs(wanted)) * (wanted.dtype.kind == "f")
+        )
 
 
 @pytest.mark.parametrize("name", ["regression", "smooth radii", "neighbours", "alibi, column sums"])
