@@ -41,6 +41,7 @@ from ..planner import INPUTS, Plan
 from ..plotting.figures import use_agg_backend
 from ..storage import DiskArray, dataset, describe, make_inputs, open_file
 from ..storage.flat.array import listed_names
+from ..storage.metadata.conventions import trusting_scale_factors
 from ..storage.writing.creation import extension_of, is_netcdf_name
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
@@ -101,7 +102,8 @@ def resume(arguments: Namespace) -> Verdict | None:
     final_status = finished(arguments.out)
     if final_status is None:
         try:
-            request = resumed(arguments.out, **_changes(arguments))
+            with trusting_scale_factors(arguments.check_inputs):
+                request = resumed(arguments.out, **_changes(arguments))
             return _run(request, arguments, request.arrays, may_wait=False)
         except (ArgumentError, StorageError):
             final_status = finished(arguments.out)  # another process may have finished it meanwhile

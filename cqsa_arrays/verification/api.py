@@ -40,6 +40,7 @@ from ..storage.base.kept_files import keeps_files, stop_keeping_files
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.integrity import coordinate_hash
+from ..storage.metadata.conventions import trusting_scale_factors
 from ..storage.sources.inputs import PAIRS
 from ..system.earlier_releases import Quirks, misread_output_error
 from ..system.errors import ArgumentError
@@ -115,7 +116,7 @@ def verify(
         also the coordinates that the output has copied, if that call had "full" too. If the rows fail, stored hashes
         are compared in any case, and the report first names any input that differs or is newer than the output.
         If they pass, the inputs that are newer than the output are hashed, and a difference raises StorageError.
-        Here "trust" means "sampled".
+        Here "trust" means "sampled", and accepts a doubtful ``scale_factor`` that an earlier release has applied.
     q, k, v, bias : str or DiskArray, optional
         For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
         looked for first at its old location relative to the output, and then at the path that was originally given.
@@ -182,7 +183,8 @@ def verify(
     is_full = check_inputs == "full"
     path = os.fsdecode(path)
     note_unfinished_replacement(path)
-    call = opened_inputs(path, locking, named, "full" if is_full else "sampled")
+    with trusting_scale_factors(check_inputs):
+        call = opened_inputs(path, locking, named, "full" if is_full else "sampled")
     call.refuse_misreading()
     refuse_unused_places(path, named, call.inputs, call.attention)
     if is_stored_result:

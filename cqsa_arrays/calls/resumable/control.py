@@ -20,6 +20,7 @@ from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, Locking, describe, target_of
 from ...storage.base.kept_files import keeps_files
 from ...storage.base.output_names import PASSES_SUFFIX
+from ...storage.metadata.conventions import trusting_scale_factors
 from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds
@@ -150,7 +151,8 @@ def resume(
     new_places = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     if finished(path) is None:  # the job is unfinished, or there is none
         try:
-            request = resumed(path, device=device, memory=memory, options=options, named=new_places)
+            with trusting_scale_factors(check_inputs):
+                request = resumed(path, device=device, memory=memory, options=options, named=new_places)
             return returned(run_call(request))
         except (ArgumentError, StorageError):
             if finished(path) is None:  # otherwise another process has finished it
@@ -251,9 +253,10 @@ def take_lane(
     """Compute ``share`` of the job that writes ``out``. See ``work_on``."""
     if finished(out) is None:
         try:
-            request = resumed(
-                out, device=device, memory=memory, options=options, named=named, moves=False, is_lane=True
-            )
+            with trusting_scale_factors(options.check_inputs):
+                request = resumed(
+                    out, device=device, memory=memory, options=options, named=named, moves=False, is_lane=True
+                )
             ended, _ = work_on(request, share, stop, explains_nan=explains_nan)
             return ended
         except (ArgumentError, StorageError):

@@ -11,8 +11,9 @@ import posixpath
 import re
 import struct
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, cast
 
@@ -79,6 +80,8 @@ _LIBRARIES = ("anndata", "dask", "distributed", "h5py", "pandas", "scipy", "xarr
 _SLICED_LIBRARIES = ("h5netcdf", "netCDF4", "tables", "zarr")
 
 SHOWN_CHARACTERS = 40
+
+_TRUSTS_SCALE_FACTORS = ContextVar("trusts_scale_factors", default=False)
 
 
 def refuse_decoded_values(dataset: h5py.Dataset, location: str, argument: str) -> None:
@@ -202,13 +205,23 @@ def refuse_gain(array: Any, location: str, argument: str) -> None:
     _refuse_formulas(numbers, location, argument)
 
 
+@contextmanager
+def trusting_scale_factors(check_inputs: str) -> Iterator[None]:
+    """With "trust", unpack what ``refuse_lone_scale_factor`` refuses, as the jobs of earlier releases did."""
+    token = _TRUSTS_SCALE_FACTORS.set(check_inputs == "trust")
+    try:
+        yield
+    finally:
+        _TRUSTS_SCALE_FACTORS.reset(token)
+
+
 def refuse_lone_scale_factor(array: Any, location: str, argument: str) -> None:
     """Raise ArgumentError for floats in HDF5 with a scale_factor, unless dimensions or a fill value show CF's meaning.
 
     The snapshots of cosmology give that name to the expansion of the universe.
     """
     dataset = dataset_behind(array)
-    if dataset is None or is_variable(dataset) or scales_of(dataset):
+    if dataset is None or _TRUSTS_SCALE_FACTORS.get() or is_variable(dataset) or scales_of(dataset):
         return
     if any(normalize(name) in FILLS + NO_DATA for name in dataset.attrs):
         return
@@ -216,7 +229,8 @@ def refuse_lone_scale_factor(array: Any, location: str, argument: str) -> None:
     sentence = f"it has {found}, which may pack them as in netCDF, or only describe them"
     remedy = (
         "To use the stored numbers, open it with h5py and pass dataset[...], or rename the attribute. To unpack them,"
-        " pass the variable that netCDF4 opens, or declare a fill value: dataset.attrs['nodata'] = np.nan."
+        " pass the variable that netCDF4 opens, or declare a fill value: dataset.attrs['nodata'] = np.nan. If an"
+        " earlier release has rightly unpacked them, resume or verify its job with check_inputs set to trust."
     )
     raise ArgumentError(argument, found, "numbers with one meaning", remedy, sentence=sentence)
 

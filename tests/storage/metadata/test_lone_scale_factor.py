@@ -6,6 +6,7 @@ import netCDF4
 import numpy as np
 import pytest
 import zarr
+from support.cases.dense import stop_job
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.main import main
@@ -85,3 +86,26 @@ def test_floats_with_dimensions_or_in_zarr_are_unpacked():
             file["x"].dims[axis].attach_scale(scale)
     for v in ("x.nc:/x", "x.zarr", name):
         assert_read_as(v, X / 2)
+
+
+RESUMES = {
+    "function": lambda: cqsa.resume("out.h5", check_inputs="trust"),
+    "lane": lambda: cqsa.run_lane("out.h5", check_inputs="trust"),
+    "command": lambda: main(["resume", "out.h5", "--check-inputs", "trust"]),
+}
+
+
+@pytest.mark.parametrize("resume", RESUMES.values(), ids=RESUMES)
+def test_an_earlier_job_that_has_unpacked_them_continues_only_on_trust(resume, monkeypatch):
+    name = write("f4")
+    np.save("x.npy", X)
+    with monkeypatch.context() as earlier:
+        earlier.setattr("cqsa_arrays.storage.metadata.encoding.refuse_lone_scale_factor", lambda *_: None)
+        stop_job("x.npy", "x.npy", name)
+    with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+        cqsa.resume("out.h5")
+    resume()
+    np.testing.assert_allclose(cqsa.open("out.h5:/out")[...], cqsa.attention(X, X, X / 2))
+    with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+        cqsa.verify("out.h5")
+    assert cqsa.verify("out.h5", check_inputs="trust").passed
