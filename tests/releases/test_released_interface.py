@@ -104,11 +104,13 @@ def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name
 def test_classes_and_functions_are_found_in_their_released_modules(release):
     """If this fails after a move, add the module or the name to ``system/earlier_paths.py``."""
     never_documented = {"cqsa_arrays.api:causal", "cqsa_arrays.api:open"}
+    namesakes = {"cqsa_arrays.system.errors:ElementError"}  # not the public class of that name
     for path in set((STORED / f"{release}.names").read_text().split()) - never_documented:
         name = path.partition(":")[2]
         if name and name not in INTERNAL:  # the first lists have modules too
             value = resolve_name(path)
-            assert getattr(cqsa, name) is value if name in cqsa.__all__ else value is not None, path
+            is_public = name in cqsa.__all__ and path not in namesakes
+            assert getattr(cqsa, name) is value if is_public else value is not None, path
 
 
 def test_a_moved_module_is_one_object_under_both_names():
