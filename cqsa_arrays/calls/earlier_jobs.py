@@ -24,6 +24,7 @@ from ..system.earlier_releases import Quirks, misread_job_error
 from ..system.errors import ArgumentError
 from .checks.distance_units import check_recorded_units
 from .checks.misread_values import misread_values
+from .checks.recorded_names import doubt_of_names
 from .checks.unapplied_types import check_stored_values
 from .large_integers import refuse_rounded_points
 from .parts import takes_call_layout
@@ -40,7 +41,8 @@ def refuse_misread_job(request: Request, records: Mapping[str, KnownInput]) -> N
     if record is None or request.attention is None:
         return
     quirks = Quirks.of_version(record.package)
-    fault = misreading(request.reduction, request.attention, request.arrays, records, quirks)
+    is_trusted = request.options.check_inputs == "trust"
+    fault = misreading(request.reduction, request.attention, request.arrays, records, quirks, is_trusted=is_trusted)
     if fault is not None:
         raise misread_job_error(request.out, fault)
 
@@ -51,8 +53,24 @@ def misreading(
     arrays: RecordedArrays,
     records: Mapping[str, KnownInput],
     quirks: Quirks,
+    *,
+    is_trusted: bool = False,
 ) -> str | None:
-    """Say what a release with these ``quirks`` has read wrongly in a stored call; None if nothing is known."""
+    """Say what a release with these ``quirks`` has read wrongly in a stored call; None if nothing is known.
+
+    Names only raise a doubt, so they do not count if the call ``is_trusted``.
+    """
+    fault = _misread_input(reduction, attention, arrays, records, quirks)
+    if fault is not None or not quirks.ignores_doubtful_names or is_trusted or JOINS_AS_MATCHED.get():
+        return fault
+    doubt = doubt_of_names(arrays, records)
+    return doubt and f"{doubt}. If that was right, set check_inputs to trust"
+
+
+def _misread_input(
+    reduction: Reduction, attention: Attention, arrays: RecordedArrays, records: Mapping[str, KnownInput],
+    quirks: Quirks,
+) -> str | None:  # fmt: skip
     try:
         if not quirks.is_before_0_11:
             check_recorded_units(attention.score, arrays)

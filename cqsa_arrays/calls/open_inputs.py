@@ -47,7 +47,7 @@ from .grids import (
 )
 from .large_integers import with_exact_distances
 from .parts import takes_call_layout
-from .request import Request, Scoring, earlier_job, is_new, unfinished_call
+from .request import Request, Scoring, earlier_job, unfinished_call
 from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.
@@ -261,8 +261,16 @@ def _matched(given: dict[str, Argument], request: Request) -> dict[str, Argument
 
 
 def _trusts_columns_in_files(request: Request) -> bool:
-    """Whether the columns of q and k in files may have other names: a command says so, or a job has begun with them."""
-    return JOINS_AS_MATCHED.get() or request.attention is not None or not is_new(request)
+    """Whether the columns of q and k in files may have other names: a command says so, or a job has begun with them.
+
+    A job of an earlier release has begun without that check. ``earlier_jobs`` makes it for a stored request.
+    """
+    if JOINS_AS_MATCHED.get() or request.attention is not None:
+        return True
+    record = unfinished_call(request)
+    if record is None:
+        return request.resumes
+    return request.options.check_inputs == "trust" or not Quirks.of_version(record.package).ignores_doubtful_names
 
 
 def with_matched_parameters(request: Request) -> Request:

@@ -50,6 +50,8 @@ class Quirks:
     """It read ``nodata`` and netCDF's default fill value in a variable of xarray as NaN, and ignored a valid range."""
     gives_zero_for_empty_means: bool = False
     """With a score of distances, its attention was 0 for a query without any weight."""
+    ignores_doubtful_names: bool = False
+    """It joined misordered dates and incomplete shards, and paired columns in files that have other names."""
 
     @classmethod
     def of_version(cls, version: str) -> Quirks:
@@ -72,6 +74,7 @@ class Quirks:
             is_before_0_11=release < (0, 11),
             guesses_gaps_in_xarray=release == (0, 11),
             gives_zero_for_empty_means=release < (0, 13),
+            ignores_doubtful_names=release < (0, 13),
         )
 
     @classmethod

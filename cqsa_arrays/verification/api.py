@@ -116,7 +116,7 @@ def verify(
         also the coordinates that the output has copied, if that call had "full" too. If the rows fail, stored hashes
         are compared in any case, and the report first names any input that differs or is newer than the output.
         If they pass, the inputs that are newer than the output are hashed, and a difference raises StorageError.
-        Here "trust" means "sampled", and accepts a doubtful ``scale_factor`` that an earlier release has applied.
+        Here "trust" means "sampled", and accepts a doubtful ``scale_factor`` or names that an earlier release has used.
     q, k, v, bias : str or DiskArray, optional
         For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
         looked for first at its old location relative to the output, and then at the path that was originally given.
@@ -185,7 +185,7 @@ def verify(
     note_unfinished_replacement(path)
     with trusting_scale_factors(check_inputs):
         call = opened_inputs(path, locking, named, "full" if is_full else "sampled")
-    call.refuse_misreading()
+    call.refuse_misreading(is_trusted=check_inputs == "trust")
     refuse_unused_places(path, named, call.inputs, call.attention)
     if is_stored_result:
         check_written_by_call(results, call.output_names())
@@ -303,9 +303,9 @@ class StoredCall:
                 raise ArgumentError("path", found, f"{expected}, as its inputs give", remedy, sentence=sentence)
         return sources, arrays
 
-    def refuse_misreading(self) -> None:
+    def refuse_misreading(self, *, is_trusted: bool = False) -> None:
         """Raise StorageError if an earlier release has misread an input. The reference could repeat that mistake."""
-        fault = misreading(self.reduction, self.attention, self.arrays, self.inputs, self.quirks)
+        fault = misreading(self.reduction, self.attention, self.arrays, self.inputs, self.quirks, is_trusted=is_trusted)
         if fault is not None:
             raise misread_output_error(self.path, fault)
 

@@ -39,6 +39,23 @@ def missing_shard(pattern: str, files: Iterable[str]) -> Flaw | None:
     return None
 
 
+def skipped_shard(files: Iterable[str]) -> str | None:
+    """Name a shard that is missing between the others. Without their pattern, a part of a set may be a selection.
+
+    >>> skipped_shard(["m-1-of-4", "m-3-of-4"]), skipped_shard(["m-1-of-4", "m-2-of-4"])
+    ('2 of 4', None)
+    """
+    groups: dict[tuple[int, int], set[int]] = defaultdict(set)
+    for file in files:
+        for place, shard in enumerate(_SHARD.finditer(file)):
+            groups[place, int(shard["total"])].add(int(shard["number"]))
+    for (_, total), numbers in groups.items():
+        first_absent = min(number + 1 for number in numbers if number + 1 not in numbers)
+        if first_absent < max(numbers) <= total:
+            return f"{first_absent} of {total}"
+    return None
+
+
 def _below(folder: str, path: str) -> str:
     return path[len(folder) :].replace(os.sep, "/").strip("/")
 
