@@ -192,7 +192,9 @@ def name_of_map(array: np.ndarray, owner: np.memmap) -> str | None:
             stored = opened.stored
             is_in_order = array.flags.f_contiguous if stored.fortran else array.flags.c_contiguous
             is_alike = (stored.offset, stored.shape, stored.dtype) == (offset, array.shape, array.dtype)
+            if not (is_in_order and is_alike):
+                continue
             # Compare the first elements too: the path may lead to another file by now.
-            if is_in_order and is_alike and opened[...].flat[:256].tobytes() == array.flat[:256].tobytes():
+            if opened.read_without_copy(...).flat[:256].tobytes() == array.flat[:256].tobytes():
                 return place
     return None

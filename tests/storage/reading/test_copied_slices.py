@@ -11,6 +11,7 @@ import zarr
 from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.opening import disk_array
 
 X = normal((40, 6))
@@ -88,8 +89,9 @@ def test_only_a_slice_of_more_than_a_quarter_of_the_memory_is_a_view(monkeypatch
         lambda x: cqsa.log_sum_exp(x[:2], np.asarray(x, copy=False)[1:], memory="8MiB"),
         lambda x: cqsa.log_sum_exp(x[:2], da.from_array(x, (2048, 64))[1:], memory="32MiB"),
         lambda x: x == 0,
+        lambda _: describe_argument(np.load("x.npy", mmap_mode="r"), "k").shared_name(),
     ],
-    ids=["opened", "view", "dask", "equality"],
+    ids=["opened", "view", "dask", "equality", "map on a cluster"],
 )
 def test_calls_and_lazy_slices_do_not_copy_the_array(call):
     np.save("x.npy", np.ones((1 << 16, 64)))
