@@ -19,7 +19,7 @@ from .stored_labels import StoredLabels
 _RENAMING = "Give both the same names. If they are in the same order, you can pass its .values instead."
 _RENAMING_IN_FILES = Advice(
     "Give both the same names. If they are in the same order, pass one without its names: cqsa.open(name)[...], or"
-    " dask.array.from_array(cqsa.open(name)) if it is large.",
+    " dask.array.from_array(cqsa.open(name), '1MiB') if it is large.",
     "Save both with the same names. If they are in the same order, pass --as-matched.",
 )
 

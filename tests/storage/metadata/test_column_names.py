@@ -77,7 +77,7 @@ def test_other_names_in_files_are_refused(query_kind, key_kind, call):
 def test_the_advice_for_files_pairs_columns_by_position():
     q = in_file(["lon", "lat"])
     k = cqsa.open(in_file(["longitude", "latitude"]))
-    for plain in (k[...], da.from_array(k)):
+    for plain in (k[...], da.from_array(k, "1MiB")):
         assert cqsa.attention(q, plain, X) == pytest.approx(cqsa.attention(X, X, X))
 
 

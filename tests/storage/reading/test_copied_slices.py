@@ -87,7 +87,7 @@ def test_only_a_slice_of_more_than_a_quarter_of_the_memory_is_a_view(monkeypatch
     [
         lambda x: cqsa.log_sum_exp(x[:2], x, memory="4MiB"),
         lambda x: cqsa.log_sum_exp(x[:2], np.asarray(x, copy=False)[1:], memory="8MiB"),
-        lambda x: cqsa.log_sum_exp(x[:2], da.from_array(x, (2048, 64))[1:], memory="32MiB"),
+        lambda x: cqsa.log_sum_exp(x[:2], da.from_array(x, "1MiB")[1:], memory="32MiB"),
         lambda x: x == 0,
         lambda _: describe_argument(np.load("x.npy", mmap_mode="r"), "k").shared_name(),
     ],
