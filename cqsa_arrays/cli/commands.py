@@ -45,12 +45,12 @@ from ..storage.writing.creation import extension_of, is_netcdf_name
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
 from ..verification.api import verify as verify_file
-from ..verification.computed_by import computed_by, origin_lines
 from ..verification.device_check import check_devices
+from ..verification.files.computed_by import computed_by, origin_lines
 from ..verification.partial import verify_partial
 from ..verification.recomputation import compare_with_device
+from ..verification.reports.tolerance import Report, Verdict
 from ..verification.spot_check import Skipped, SpotCheck
-from ..verification.tolerance import Report, Verdict
 from ..verification.two_outputs import compare_files
 from . import gpu_check
 from .completion import script

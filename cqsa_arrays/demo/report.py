@@ -11,8 +11,8 @@ from ..system.errors import one_line
 from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
-from ..verification.error_report import ErrorReport
-from ..verification.tolerance import HEADINGS, Verdict
+from ..verification.reports.error_report import ErrorReport
+from ..verification.reports.tolerance import HEADINGS, Verdict
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,7 +22,7 @@ from ..system.disks import unambiguous_path
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import parse_bytes
 from ..verification.api import verify
-from ..verification.error_report import ErrorReport
+from ..verification.reports.error_report import ErrorReport
 from . import recording
 from .nonlocal_means import WINDOW, bandwidth, overlap_average, write_windows
 from .peak import PeakMemory

@@ -22,16 +22,16 @@ MOVED = {
     "operations.column_sums.reduction": "operations.backward.column_sums",
     "options": "calls.options",
     "proof": "verification",
-    "proof.attention_partial": "verification.attention_partial",
-    "proof.attention_recomputation": "verification.attention_recomputation",
+    "proof.attention_partial": "verification.unfinished.attention_partial",
+    "proof.attention_recomputation": "verification.recomputing.attention_recomputation",
     "proof.comparison": "verification.comparison",
-    "proof.error_report": "verification.error_report",
-    "proof.output_differences": "verification.output_differences",
-    "proof.outputs_report": "verification.outputs_report",
+    "proof.error_report": "verification.reports.error_report",
+    "proof.output_differences": "verification.comparing.output_differences",
+    "proof.outputs_report": "verification.reports.outputs_report",
     "proof.partial": "verification.partial",
     "proof.recomputation": "verification.recomputation",
-    "proof.tolerance": "verification.tolerance",
-    "proof.tuples": "verification.tuples",
+    "proof.tolerance": "verification.reports.tolerance",
+    "proof.tuples": "verification.comparing.tuples",
     "proof.two_outputs": "verification.two_outputs",
     "proof.verification": "verification.api",
     "ranges": "scoring.ranges",
@@ -53,15 +53,26 @@ MOVED = {
     "storage.parts.placement": "storage.base.placement",
     "storage.stored": "storage.h5.stored",
     "storage.stored_array": "storage.sources.stored_array",
+    "verification.attention_partial": "verification.unfinished.attention_partial",
+    "verification.attention_recomputation": "verification.recomputing.attention_recomputation",
+    "verification.coverage": "verification.reports.coverage",
+    "verification.error_report": "verification.reports.error_report",
+    "verification.first_array_report": "verification.comparing.first_array_report",
+    "verification.output_differences": "verification.comparing.output_differences",
+    "verification.outputs_report": "verification.reports.outputs_report",
+    "verification.tolerance": "verification.reports.tolerance",
+    "verification.tuples": "verification.comparing.tuples",
 }
 # The present module of each name that has left a module, which does not import it.
 NAMES = {
     "masks": {"Full": "scoring.masking.intervals"},
     "planner.reduction": {"Problem": "planner.problem"},
     "verification": {"verify": "verification.api"},
-    "verification.comparison": dict.fromkeys(("ElementError", "RowError"), "verification.error_report"),
-    "verification.partial": dict.fromkeys(("PartialReport", "PlaceReport"), "verification.attention_partial"),
-    "verification.recomputation": {"PathComparison": "verification.attention_recomputation"},
+    "verification.comparison": dict.fromkeys(("ElementError", "RowError"), "verification.reports.error_report"),
+    "verification.partial": dict.fromkeys(
+        ("PartialReport", "PlaceReport"), "verification.unfinished.attention_partial"
+    ),
+    "verification.recomputation": {"PathComparison": "verification.recomputing.attention_recomputation"},
 }
 
 

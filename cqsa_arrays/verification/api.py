@@ -46,17 +46,17 @@ from ..system.errors import ArgumentError
 from ..system.lost_threads import warns_of_lost_threads
 from ..system.untraced import untraced
 from ..system.wording import Call, Phrase
-from .changed_inputs import refuse_edited_inputs, with_input_note
-from .checks import Computation, RowChoice, StoredArrays, sampled
-from .chosen_heads import with_true_heads
-from .coordinates import all_coordinates, check_coordinates
-from .grid_reports import with_grid
-from .in_memory import request_of, verify_result
-from .result_files import check_written_by_call, output_file_of
-from .row_search import MAX_PLACES
-from .samples import check_sample
-from .tolerance import Report
-from .unfinished_replacement import note_unfinished_replacement
+from .files.changed_inputs import refuse_edited_inputs, with_input_note
+from .files.coordinates import all_coordinates, check_coordinates
+from .files.grid_reports import with_grid
+from .files.result_files import check_written_by_call, output_file_of
+from .files.unfinished_replacement import note_unfinished_replacement
+from .reports.tolerance import Report
+from .sampling.checks import Computation, RowChoice, StoredArrays, sampled
+from .sampling.chosen_heads import with_true_heads
+from .sampling.in_memory import request_of, verify_result
+from .sampling.row_search import MAX_PLACES
+from .sampling.samples import check_sample
 
 
 @untraced

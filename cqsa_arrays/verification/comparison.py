@@ -14,9 +14,9 @@ from ..storage.base.kept_files import keeps_files
 from ..system.lazy_loading import LazyModule
 from ..system.lost_threads import warns_of_lost_threads
 from ..system.untraced import untraced
-from .error_report import ErrorReport
-from .tolerance import Report, Tolerance
-from .tuples import compare_results
+from .comparing.tuples import compare_results
+from .reports.error_report import ErrorReport
+from .reports.tolerance import Report, Tolerance
 
 if TYPE_CHECKING:
     from . import two_outputs

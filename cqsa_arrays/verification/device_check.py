@@ -32,10 +32,10 @@ from ..system.gpu_health import NO_CUPY, cupy_obstacle
 from ..system.gpu_scope import gpu_scope, synchronize
 from ..system.lazy_loading import LazyModule
 from .comparison import compare
-from .error_report import ErrorReport
-from .in_memory import verify_result
+from .reports.error_report import ErrorReport
+from .reports.tolerance import HEADINGS, Report, Verdict
+from .sampling.in_memory import verify_result
 from .sliding_case import SLIDING_CASE, denoised
-from .tolerance import HEADINGS, Report, Verdict
 
 if TYPE_CHECKING:
     from ..operations.kernel_matrix import api as matrices

@@ -13,12 +13,12 @@ from ..calls.resumable.share import resumed
 from ..durable import Depth, stored_request
 from ..storage import Locking, target_of
 from ..system.errors import ArgumentError
-from .attention_partial import check_saved_attention
-from .changed_inputs import refuse_edited_inputs, with_input_note
-from .finished_rows import check_finished_rows
-from .grid_reports import with_grid
-from .in_memory import NO_LIMIT
-from .tolerance import Report
+from .files.changed_inputs import refuse_edited_inputs, with_input_note
+from .files.grid_reports import with_grid
+from .reports.tolerance import Report
+from .sampling.in_memory import NO_LIMIT
+from .unfinished.attention_partial import check_saved_attention
+from .unfinished.finished_rows import check_finished_rows
 
 
 def verify_partial(

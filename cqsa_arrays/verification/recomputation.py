@@ -12,14 +12,14 @@ from ..calls.arguments import checked_integer
 from ..scoring.ranges import Range
 from ..storage import Locking
 from .api import opened_inputs
-from .attention_recomputation import PathComparison, compare_recomputed_attention
-from .checks import Runs
-from .grid_reports import with_grid
-from .output_differences import OutputComparison
-from .recomputed_rows import compare_recomputed_rows
-from .row_search import RowSearch, all_nan_outputs
-from .tolerance import Report
-from .unfinished_replacement import note_unfinished_replacement
+from .comparing.output_differences import OutputComparison
+from .files.grid_reports import with_grid
+from .files.unfinished_replacement import note_unfinished_replacement
+from .recomputing.attention_recomputation import PathComparison, compare_recomputed_attention
+from .recomputing.recomputed_rows import compare_recomputed_rows
+from .reports.tolerance import Report
+from .sampling.checks import Runs
+from .sampling.row_search import RowSearch, all_nan_outputs
 
 
 def compare_with_device(

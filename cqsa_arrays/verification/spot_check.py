@@ -22,12 +22,12 @@ from ..storage import Locking, describe
 from ..system.errors import CqsaError
 from ..system.units import format_seconds
 from .api import StoredCall, opened_inputs, stored_call, verify_call
-from .changed_inputs import names_changed_input
-from .checks import Computation
-from .chosen_heads import evenly_spaced, smaller_choices
-from .computed_by import computed_by
-from .row_search import MAX_PLACES
-from .tolerance import Report
+from .files.changed_inputs import names_changed_input
+from .files.computed_by import computed_by
+from .reports.tolerance import Report
+from .sampling.checks import Computation
+from .sampling.chosen_heads import evenly_spaced, smaller_choices
+from .sampling.row_search import MAX_PLACES
 
 ROWS = 32
 FEWER_ROWS = 16, 8, 4, 2

@@ -24,19 +24,19 @@ from ..storage.arguments.same_arrays import refuse_same_array
 from ..storage.grids.patches import Patches
 from ..system.errors import ArgumentError, StorageError
 from .api import StoredCall, opened_inputs, stored_call
-from .arrays import compare_arrays
-from .checks import RowChoice, coarsest, sampled, tolerance_dtype, with_rows
-from .computed_by import origin_lines
-from .error_report import ErrorReport
-from .first_array_report import FirstArrayReport
-from .grid_reports import with_grid
-from .output_differences import Differences, OutputComparison, OutputPair
-from .outputs_report import OutputsReport
-from .samples import check_sample
-from .sources import read_exactly
-from .tolerance import Tolerance
-from .tuples import compare_results, has_several_arrays, refuse_other_order
-from .unfinished_replacement import note_unfinished_replacement
+from .comparing.arrays import compare_arrays
+from .comparing.first_array_report import FirstArrayReport
+from .comparing.output_differences import Differences, OutputComparison, OutputPair
+from .comparing.tuples import compare_results, has_several_arrays, refuse_other_order
+from .files.computed_by import origin_lines
+from .files.grid_reports import with_grid
+from .files.unfinished_replacement import note_unfinished_replacement
+from .reading.sources import read_exactly
+from .reports.error_report import ErrorReport
+from .reports.outputs_report import OutputsReport
+from .reports.tolerance import Tolerance
+from .sampling.checks import RowChoice, coarsest, sampled, tolerance_dtype, with_rows
+from .sampling.samples import check_sample
 
 # The reference judges this many random rows, besides those that differ.
 RANDOM_ROWS = 256

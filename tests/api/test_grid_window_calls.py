@@ -16,7 +16,7 @@ from cqsa_arrays.planner import streaming, whole_plan
 from cqsa_arrays.storage.grids.source import PatchSource
 from cqsa_arrays.system import devices
 from cqsa_arrays.system.caches import clear_plan_caches
-from cqsa_arrays.verification.patches import ReferencePatches
+from cqsa_arrays.verification.reading.patches import ReferencePatches
 
 VOLUME = Grid((5, 9, 21), [(1, 0), (2, 2), (1, 3)], ["clip", "wrap", "wrap"])
 

@@ -33,8 +33,8 @@ from cqsa_arrays.storage.coordinates.stored_labels import UnreadableLabelsError
 from cqsa_arrays.storage.metadata.coordinate_variable import ExternalLabelsError, UnfitCoordinateError
 from cqsa_arrays.storage.metadata.encoding import MissingIntegersError
 from cqsa_arrays.system import errors
-from cqsa_arrays.verification.attention_partial import PartialReport, PlaceReport
-from cqsa_arrays.verification.attention_recomputation import PathComparison
+from cqsa_arrays.verification.recomputing.attention_recomputation import PathComparison
+from cqsa_arrays.verification.unfinished.attention_partial import PartialReport, PlaceReport
 
 WAIT_S = 120.0
 PROTOCOLS = range(2, pickle.HIGHEST_PROTOCOL + 1)

@@ -18,10 +18,10 @@ from cqsa_arrays.durable import running
 from cqsa_arrays.storage import dataset, h5
 from cqsa_arrays.storage.base.kept_files import MAX_ALIKE, keeps_files, stop_keeping_files
 from cqsa_arrays.storage.h5 import slabs
-from cqsa_arrays.verification import arrays
 from cqsa_arrays.verification.api import Finder
-from cqsa_arrays.verification.checks import Computation
-from cqsa_arrays.verification.output_differences import OutputPair
+from cqsa_arrays.verification.comparing import arrays
+from cqsa_arrays.verification.comparing.output_differences import OutputPair
+from cqsa_arrays.verification.sampling.checks import Computation
 
 TOKENS = 40
 _RNG = np.random.default_rng(0)

@@ -25,9 +25,10 @@ from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.storage.reading.declared import DeclaredSource
 from cqsa_arrays.system.errors import StorageError
-from cqsa_arrays.verification import changed_inputs, spot_check
-from cqsa_arrays.verification.checks import Computation
-from cqsa_arrays.verification.computed_by import ComputedBy
+from cqsa_arrays.verification import spot_check
+from cqsa_arrays.verification.files import changed_inputs
+from cqsa_arrays.verification.files.computed_by import ComputedBy
+from cqsa_arrays.verification.sampling.checks import Computation
 
 TOKENS = 300
 ATTEND = "attend qkv.h5 -o out.h5 --causal --device cuda"

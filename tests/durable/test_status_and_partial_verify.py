@@ -31,8 +31,8 @@ from cqsa_arrays.durable import Stop, saved, status
 from cqsa_arrays.durable.workers import checkpoint
 from cqsa_arrays.engine import executor
 from cqsa_arrays.system.errors import StopReason
-from cqsa_arrays.verification import attention_partial, lane_sampler
 from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.unfinished import attention_partial, lane_sampler
 
 # Every kind of job with several commits; a single commit for both covers; a job that died halfway.
 DEAD = [*((case, 5) for case in CASES), (CASES[0], 1), (CASES[2], 1), (CASES[3], 3)]

@@ -20,8 +20,8 @@ from support.command_line import run_without_trial
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable import Share
-from cqsa_arrays.verification.lane_sampler import LaneSampler
 from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.unfinished.lane_sampler import LaneSampler
 
 
 @pytest.fixture(autouse=True)

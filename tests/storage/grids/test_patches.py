@@ -20,7 +20,7 @@ from cqsa_arrays.planner import patch_boxes
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage.grids import gather, source
 from cqsa_arrays.storage.grids.boxes import boxes_of, largest_box, whole_boxes
-from cqsa_arrays.verification.patches import ReferencePatches
+from cqsa_arrays.verification.reading.patches import ReferencePatches
 
 ONE = Range(0, 1)
 

@@ -22,7 +22,7 @@ from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import describe_argument, sampled_hash
 from cqsa_arrays.storage.arguments import changes
-from cqsa_arrays.verification import arrays
+from cqsa_arrays.verification.comparing import arrays
 
 ROWS = normal((24_000, 16))
 BATCHES = normal((16, 4, 256, 32))

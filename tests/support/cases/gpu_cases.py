@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.verification.tolerance import TOLERANCES
+from cqsa_arrays.verification.reports.tolerance import TOLERANCES
 from support import mock_cuda
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)

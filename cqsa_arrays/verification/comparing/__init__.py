@@ -1,0 +1,1 @@
+"""Compare all rows of two results."""

@@ -1,0 +1,1 @@
+"""Read the inputs and results of a check."""

@@ -1,0 +1,1 @@
+"""Compute rows again on a device, and check them beside the stored ones."""

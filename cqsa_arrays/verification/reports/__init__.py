@@ -1,0 +1,1 @@
+"""Tolerances, errors, and the reports that give a verdict on them."""

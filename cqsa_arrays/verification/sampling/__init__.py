@@ -1,0 +1,1 @@
+"""Compare chosen rows of a result with the float64 reference."""

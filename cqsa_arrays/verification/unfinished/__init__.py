@@ -1,0 +1,1 @@
+"""Check what an unfinished job has committed."""
