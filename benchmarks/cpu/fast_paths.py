@@ -173,9 +173,15 @@ def top_k() -> Iterator[Case]:
 
 def error_bounds() -> Iterator[Case]:
     arrays = normal(16, 8), *normal(2, 1 << 20, 8)
-    call = partial(cqsa.verify, cqsa.attention(*arrays, **ONE_THREAD), *arrays, progress=False)
+    out = cqsa.attention(*arrays, **ONE_THREAD)
+    call = partial(cqsa.verify, out, *arrays, progress=False)
+    switched_off = replacing("verification.sampling.checks.expected_without_bounds", lambda sample, loops: None)
+    yield Case("values first", "`verify` of 16 queries, 2^20 keys, D = 8", call, switched_off, threads=2)
+    call = partial(cqsa.verify, 2 * out, *arrays, progress=False)  # only a wrong result needs the bounds
     switched_off = replacing("operations.attention.reference.rows._COMPILED_BOUNDS_PAIRS", NEVER)
-    yield Case("compiled error bounds", "`verify` of 16 queries, 2^20 keys, D = 8", call, switched_off, threads=2)
+    yield Case(
+        "compiled error bounds", "a failing `verify` of 16 queries, 2^20 keys, D = 8", call, switched_off, threads=2
+    )
 
 
 def sorted_positions() -> Iterator[Case]:

@@ -14,6 +14,8 @@ from ..system.arithmetic import round_up
 
 # A matrix product adds at most this many terms in a row.
 RUN_TERMS = 16
+# The products of several runs are computed in one call, up to this many elements.
+_MAX_BATCH_ELEMENTS = 1 << 16
 
 
 def row_sums(terms: np.ndarray) -> np.ndarray:
@@ -26,6 +28,15 @@ def pairwise_product(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     count = len(right)
     if count <= RUN_TERMS:
         return left @ right
+    runs, rest = divmod(count, RUN_TERMS)
+    if not rest and left.size // RUN_TERMS * right.shape[1] <= _MAX_BATCH_ELEMENTS:
+        by_run = left.reshape(left.size // count, runs, RUN_TERMS).swapaxes(0, 1)
+        products = by_run @ right.reshape(runs, RUN_TERMS, right.shape[1])
+        while runs > 1:
+            pairs = runs // 2
+            runs -= pairs
+            products[:pairs] += products[runs : runs + pairs]
+        return products[0].reshape(*left.shape[:-1], right.shape[1])
     half = round_up(count // 2, RUN_TERMS)
     product = pairwise_product(left[..., :half], right[:half])
     product += pairwise_product(left[..., half:], right[half:])
@@ -61,10 +72,14 @@ class CompensatedSum:
         self._rounded[index] *= factors
         self._lost[index] *= factors
 
+    def at(self, index: Any) -> np.ndarray:
+        """Return the sums at ``index``, in a new array."""
+        return self._rounded[index] + self._lost[index]
+
     @property
     def values(self) -> np.ndarray:
         """The sums, in a new array."""
-        return self._rounded + self._lost
+        return self.at(...)
 
 
 class CompensatedLogSum:

@@ -183,7 +183,7 @@ def scores_of(
         scores = score.softcap * np.tanh(base / score.softcap)
         sizes = sizes + np.abs(scores) if unit else 0.0
     if attention.bias is not None:
-        added = _bias_by_distance(attention.bias, head, keys - rows[:, None])
+        added = bias_by_distance(attention.bias, head, keys - rows[:, None])
         scores = scores + added
         sizes = sizes + np.abs(added) if unit else 0.0
     if np.shape(scores) != base.shape:  # a formula need not depend on all axes
@@ -191,7 +191,7 @@ def scores_of(
     return scores, sizes
 
 
-def _bias_by_distance(bias: DistanceBias, head: Array, distances: Array) -> Array:
+def bias_by_distance(bias: DistanceBias, head: Array, distances: Array) -> Array:
     """Return the nearest entry of the table, plus a slope for each token by which a distance lies beyond it."""
     numbers = bias.numbers[head % len(bias.numbers)]
     before = numbers[:, 0, None, None]

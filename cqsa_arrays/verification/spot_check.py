@@ -36,13 +36,17 @@ SEED = 0
 MAX_CHECK_S = 2.0
 MAX_JOB_SHARE = 0.05
 
-# Rough times of the references on one core, for each array of an output: of ``ROWS`` rows of a head, and of a pair of
-# short vectors. They are fixed, so that a repeated command decides as the first one did.
+# Rough times of the references on one core. They are fixed, so that a repeated command decides as the first one did.
+# For each array of an output: of ``ROWS`` rows of a head, of a pair of short vectors, and what each element adds to it.
 HEAD_S = 2e-3
-COMPILED_PAIR_S = 5.3e-9
-NUMPY_PAIR_S = 33e-9
-# Vectors of this many elements in all double the time of a pair.
-DOUBLING_ELEMENTS = 128
+PAIR_S = 33e-9
+ELEMENT_S = 0.26e-9
+# The same for all arrays together, if the values of the reference suffice. A result that needs the error bounds takes
+# about four times as long.
+VALUES_PAIR_S = 4.5e-9
+VALUES_ELEMENT_S = 0.11e-9
+# The reference keeps about this many keys for each that skipping keeps.
+KEPT_KEYS = 4
 # Reading the keys takes as long as this many more rows.
 READING_ROWS = 16
 # Looking at one more row of the output, if all sampled rows are NaN.
@@ -81,8 +85,9 @@ def spot_check(
         computation = call.computation(stack)
         queries = "q" if "q" in computation.inputs.named else call.reduction.inputs[0].name
         batch, heads, _, _ = computation.inputs[queries].shape
+        job_pairs = _plan_of(call).get("pairs")
         for choice, rows in _ever_smaller_checks(computation):
-            check_s = estimated_check_s(replace(computation, choice=choice), rows)
+            check_s = estimated_check_s(replace(computation, choice=choice), rows, job_pairs)
             is_costly = _is_costly(call, check_s)
             if not is_costly and not stop.reason_within(check_s):
                 break
@@ -141,20 +146,28 @@ def _with_inputs(call: StoredCall, places: Mapping[str, Any]) -> StoredCall:
         return opened_inputs(call.path, call.locking)
 
 
-def estimated_check_s(computation: Computation, rows: int = ROWS) -> float:
-    """Return the rough time that the reference takes for ``rows`` rows of each head that is checked."""
+def estimated_check_s(computation: Computation, rows: int = ROWS, job_pairs: int | None = None) -> float:
+    """Return the rough time that the reference takes for ``rows`` rows of each head that is checked.
+
+    The job has computed ``job_pairs``. If it has skipped others, so do the values of the reference.
+    """
     inputs = computation.inputs.named
     pairs = 0
-    if "k" in inputs:  # all of them: the reference skips none
+    if "k" in inputs:
         batch, heads, queries, _ = inputs["q"].shape
         pairs = visible_pairs(computation.attention.mask, batch, heads, queries, inputs["k"].shape[2])
     elements = sum(inputs[name].shape[3] for name in "kv" if name in inputs)
-    pair_s = (COMPILED_PAIR_S if computation.is_softmax else NUMPY_PAIR_S) * (1 + elements / DOUBLING_ELEMENTS)
     head_s = HEAD_S if "k" in inputs else HEAD_S * rows / ROWS  # without keys, reading the rows takes most of it
-    seconds = 0.0
-    for batch, heads, tokens, _ in computation.output_shapes().values():
-        timed_rows = min(rows, tokens) + READING_ROWS
-        seconds += batch * heads * head_s + timed_rows * pairs / tokens * pair_s
+    shapes = computation.output_shapes().values()
+    seconds = sum(batch * heads * head_s for batch, heads, _, _ in shapes)
+    if computation.has_values_first:
+        scored_pairs = pairs if job_pairs is None else min(pairs, KEPT_KEYS * job_pairs)
+        queries = inputs["q"].shape[2]
+        timed_pairs = (min(rows, queries) * scored_pairs + READING_ROWS * pairs) / queries
+        seconds += timed_pairs * (VALUES_PAIR_S + elements * VALUES_ELEMENT_S)
+    else:
+        timed_pairs = sum((min(rows, tokens) + READING_ROWS) * pairs / tokens for _, _, tokens, _ in shapes)
+        seconds += timed_pairs * (PAIR_S + elements * ELEMENT_S)
     if computation.choice is None:
         return seconds
     batch, heads, _, _ = inputs["q"].shape
@@ -163,6 +176,9 @@ def estimated_check_s(computation: Computation, rows: int = ROWS) -> float:
 
 def _estimated_job_s(call: StoredCall) -> float:
     """Return the time of the whole job by the planner's fixed rates. An output has only the plan of its last pass."""
-    plan = json.loads(str(describe(call.path, locking=call.locking).attributes["plan"]))
     passes = reductions_of(call.reduction, Request())
-    return len(passes) * float(plan["chosen"]["estimated_s"])
+    return len(passes) * float(_plan_of(call)["chosen"]["estimated_s"])
+
+
+def _plan_of(call: StoredCall) -> dict[str, Any]:
+    return json.loads(str(describe(call.path, locking=call.locking).attributes["plan"]))

@@ -199,7 +199,7 @@ def test_an_input_that_was_edited_afterwards_does_not_blame_the_gpu(command):
     ],
 )
 def test_a_long_check_is_skipped(check_s, job_s, flags, is_checked, command, monkeypatch):
-    monkeypatch.setattr(spot_check, "estimated_check_s", lambda computation, rows: check_s)
+    monkeypatch.setattr(spot_check, "estimated_check_s", lambda *_: check_s)
     monkeypatch.setattr(spot_check, "_estimated_job_s", lambda call: job_s)
     for _ in range(2):
         done = command(f"{ATTEND} {flags}")
@@ -215,7 +215,7 @@ def test_a_long_check_is_skipped(check_s, job_s, flags, is_checked, command, mon
     ],
 )
 def test_a_long_check_takes_fewer_heads_and_rows_with_the_last(max_rows, checked, command, monkeypatch):
-    def check_s(computation, rows):
+    def check_s(computation, rows, _job_pairs):
         heads = 15 if computation.choice is None else np.prod(computation.choice.shape(3))
         return spot_check.MAX_CHECK_S * heads * rows / max_rows
 
@@ -239,7 +239,7 @@ def test_a_layer_with_many_heads_is_checked_in_fewer_rows(command, monkeypatch):
 
 
 def test_a_skipped_check_says_why(command, monkeypatch):
-    monkeypatch.setattr(spot_check, "estimated_check_s", lambda computation, rows: 30)
+    monkeypatch.setattr(spot_check, "estimated_check_s", lambda *_: 30)
     reason = "even the first and the last row would take about 30 s"
     for line in ATTEND, "resume out.h5":
         assert f"not checked against the CPU: {reason}\n" in command(line).out
@@ -266,6 +266,14 @@ def test_the_estimate_follows_the_keys_that_rows_see(spec, mask, least_s, most_s
     inputs = Inputs(**{array.name: DeclaredSource("qkv.h5", array) for array in spec.arrays})
     computation = Computation(SoftmaxAttention(), inputs, Attention(mask, DotProduct(1.0)), "cuda:0")
     assert least_s < spot_check.estimated_check_s(computation) < most_s
+
+
+def test_the_estimate_for_a_job_that_skipped_is_little_more_than_that_of_reading():
+    inputs = Inputs(**{array.name: DeclaredSource("qkv.h5", array) for array in InputSpec(10**7).arrays})
+    computation = Computation(SoftmaxAttention(), inputs, Attention(Full(), DotProduct(1.0)), "cuda:0")
+    reading_s = spot_check.estimated_check_s(computation, rows=0)
+    assert reading_s < spot_check.estimated_check_s(computation, job_pairs=10**10) < 1.1 * reading_s
+    assert spot_check.estimated_check_s(computation, job_pairs=10**14) > 2 * reading_s
 
 
 @pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.safetensors", "out.nc", "out.zarr"])

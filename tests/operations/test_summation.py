@@ -7,7 +7,9 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations import exact
+from cqsa_arrays.operations.attention.reference import block_values
 from cqsa_arrays.operations.summation import CompensatedLogSum, CompensatedSum, pairwise_product, row_sums
+from cqsa_arrays.verification.sampling.checks import Computation
 
 ROUNDING = 2.0**-53
 
@@ -60,9 +62,13 @@ def test_the_reference_of_linear_attention_does_not_drift(causal):
     assert roundings(v, cqsa.linear_attention, x, x, v, causal=causal)["out"] < 10
 
 
-def test_the_reference_of_the_log_sum_exp_keeps_small_terms(monkeypatch):
+@pytest.mark.parametrize("with_bounds", [False, True])
+def test_the_reference_of_the_log_sum_exp_keeps_small_terms(with_bounds, monkeypatch):
     """Each tile after the first adds less than a rounding."""
     monkeypatch.setattr(exact, "TILE_PAIRS", 16)  # one key in a tile
+    monkeypatch.setattr(block_values, "_MAX_BLOCK_ELEMENTS", 1)
+    if with_bounds:
+        monkeypatch.setattr(Computation, "expected_without_bounds", lambda *_: None)
     k = np.full((400, 1), -36.0)
     k[0] = 1.0
     lse = np.array([1 + 399 * math.exp(-37)])

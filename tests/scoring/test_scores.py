@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 from hypothesis import given
@@ -142,8 +143,6 @@ def test_a_job_goes_on_and_is_verified(score, tmp_path, monkeypatch, capsys) -> 
     assert "gaussian of bandwidth 5 coordinates" in said or "softcap 1.5" in said
     assert cqsa.verify("out.h5", rows=900).passed
     assert run_command(capsys, "compare", "out.h5", "--against", "cpu").code == 0
-    import h5py
-
     with h5py.File("out.h5", "r+") as file:
         file["out"][1, 5] += 1e-3
     assert not cqsa.verify("out.h5", rows=900).passed
@@ -213,6 +212,10 @@ def test_a_large_softcap_is_verified_as_strictly(tmp_path) -> None:
         cqsa.attention(place, place, place, softcap=softcap, out=out)
         report = cqsa.verify(out)
         assert report.passed
+        with h5py.File(out, "r+") as file:  # only a result that needs them gets the error bounds
+            file["out"][0, 0] *= 1.001
+        report = cqsa.verify(out)
+        assert report.verdict == "failed"
         allowed.append(json.loads(report.to_json())["inherent"])
     assert max(allowed) < 2 * min(allowed)
 

@@ -151,7 +151,8 @@ def test_operations_and_their_checks_multiply_with_one_thread(tmp_path, monkeypa
         for name in names:
             operation_calls.call(name)
             assert cqsa.verify(f"{name}.h5", rows=4).passed
-    assert {"base_of", "BlockSums.sizes"} < {function for function, _ in limits}
+        assert cqsa.verify("formula.h5", rows=4, tolerance=0).verdict == "failed"  # with the error bounds
+    assert {"base_of", "Steps.sizes"} < {function for function, _ in limits}
     assert {function for function, threads in limits if threads > 1} == set()
 
 

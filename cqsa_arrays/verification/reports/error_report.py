@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from ...operations.attention.reference.rounding import UNDETERMINED
 from ...scoring.ranges import Range
 from ...storage.grids.naming import cell_text
 from ...system.pickles import defaults_for_new_fields
 from ...system.units import counted
 from .coverage import Coverage, coverage_lines, is_only_nan
-from .tolerance import UNDETERMINED, Report, Tolerance, Verdict, heading
+from .tolerance import Report, Tolerance, Verdict, heading
 
 Index = tuple[int, ...]
 

@@ -25,7 +25,7 @@ from typing import Any, Literal
 import ml_dtypes
 import numpy as np
 
-from ...operations.attention.reference.rounding import DEVIATIONS
+from ...operations.attention.reference.rounding import DEVIATIONS, UNDETERMINED
 from ...operations.attention.reference.rows import ReferenceRows
 from ...operations.exact import finite, norms
 from ...scoring.ranges import Range
@@ -39,9 +39,6 @@ logger = logging.getLogger("cqsa_arrays")
 # The errors of a row's elements are independent roundings. So a correct row has at most a few times the error of the
 # whole array, while a wholly wrong row is off by about 1. A factor of ten keeps the two far apart.
 _ROW_FACTOR = 10.0
-
-UNDETERMINED = 1e-2
-"""Largest relative change by rounded scores at which a row is still determined."""
 
 type Verdict = Literal["passed", "undetermined", "failed"]
 

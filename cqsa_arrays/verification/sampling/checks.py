@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
@@ -19,6 +19,8 @@ from ...engine import Inputs
 from ...engine.missing_rows import filled_queries
 from ...engine.progress import ShareBar
 from ...operations.attention.reference.rows import sample_rows
+from ...operations.attention.reference.without_bounds import expected_without_bounds
+from ...operations.exact import spans_of
 from ...planner import Group
 from ...planner.kernel import NUMBA
 from ...planner.protocols import Compiled, Fusing, Reshaping, Verified
@@ -30,7 +32,6 @@ from ...scoring.scores.score import Distance
 from ...storage import DiskArray, TokenSource
 from ...storage.grids.patches import Patches
 from ...storage.sources.converted import RepeatedHeads
-from ...storage.sources.pair_arrays import runs_of
 from ...system.blas import without_blas_threads
 from ..reading.gaps import Gaps
 from ..reading.sources import exact_sources, read_exactly
@@ -100,20 +101,44 @@ class Computation:
         """Whether the score is one of distances, for which attention gives NaN in a row without weight."""
         return isinstance(self.attention.score, Distance)
 
+    @property
+    def has_values_first(self) -> bool:
+        """Whether a right result can pass without error bounds: attention, its statistics, or a log-sum-exp."""
+        return self.is_softmax or self.reduction.kind == "attention.log_sum_exp"
+
     def expected(self, outputs: Inputs, rows: RowChoice, progress: bool | None = False) -> dict[str, Expected]:
         """Return the reference of the reduction. It avoids the Numba loops if these are under test."""
         compiled = Compiled.of(self.reduction)
         reduction = self.reduction
         if self.by_numba and NUMBA in compiled.cpu_kernels:
             reduction = compiled.with_numba()
+        with self._sample(outputs, rows, progress) as sample:
+            expected = reduction.reference(sample)
+        return self._with_gaps(expected, outputs)
+
+    def expected_without_bounds(
+        self, outputs: Inputs, rows: RowChoice, progress: bool | None = False
+    ) -> dict[str, Expected] | None:
+        """Return a reference that takes less time than ``expected`` and allows less, or None if there is none."""
+        if not self.has_values_first:
+            return None
+        with self._sample(outputs, rows, progress) as sample:
+            expected = expected_without_bounds(sample, loops=not self.by_numba)
+        return None if expected is None else self._with_gaps(expected, outputs)
+
+    @contextmanager
+    def _sample(self, outputs: Inputs, rows: RowChoice, progress: bool | None) -> Iterator[Sample]:
+        """Yield what a reference needs, and show its progress."""
         with closing(ShareBar("verify", progress)) as bar, without_blas_threads():
             inputs = exact_sources(self.inputs)
             on_gpu = self.device != "cpu"
-            sample = Sample(
+            yield Sample(
                 inputs, exact_sources(outputs), self.attention, rows, self.arithmetic, bar.reach, on_gpu, self.choice
             )
-            expected = reduction.reference(sample)
             bar.reach(1)
+
+    def _with_gaps(self, expected: dict[str, Expected], outputs: Inputs) -> dict[str, Expected]:
+        """Return ``expected``, in which the rows of missing cells must be missing."""
         queries = filled_queries(self.inputs)
         if queries is not None:
             gaps = Gaps(queries)
@@ -189,7 +214,16 @@ def check_outputs(
     computation: Computation, outputs: Inputs, rows: RowChoice, *, tolerance: float | None = None,
     progress: bool | None = False, arrays: StoredArrays | None = None, only: Mapping[str, RowFilter] | None = None,
 ) -> OutputsReport:  # fmt: skip
-    """Compare the chosen ``rows`` of ``outputs`` with the reference of ``computation``.
+    """Compare the chosen ``rows`` of ``outputs`` with the reference of ``computation``; see ``compare_outputs``."""
+    expected = computation.expected(outputs, rows, progress)
+    return compare_outputs(computation, outputs, expected, tolerance=tolerance, arrays=arrays, only=only)
+
+
+def compare_outputs(
+    computation: Computation, outputs: Inputs, reference: Mapping[str, Expected], *, tolerance: float | None,
+    arrays: StoredArrays | None, only: Mapping[str, RowFilter] | None = None,
+) -> OutputsReport:  # fmt: skip
+    """Compare ``outputs`` with the rows of their ``reference``.
 
     ``arrays`` are the same outputs as arrays of a file, if they are in one. ``only`` limits the report to the outputs
     that it names, and to the rows that pass their filters. Raises ArgumentError if ``tolerance`` is NaN or negative.
@@ -197,7 +231,7 @@ def check_outputs(
     if tolerance is not None and not tolerance >= 0:
         raise tolerance_error(tolerance)
     errors = []
-    for name, expected in computation.expected(outputs, rows, progress).items():
+    for name, expected in reference.items():
         if only is not None and name not in only:
             continue
         got = computation.output_rows(outputs, arrays, name, expected.rows)
@@ -259,7 +293,14 @@ def rows_of(source: TokenSource | SavedRows, rows: np.ndarray, group: Group | No
         batch, heads = Range(0, source.shape[0]), Range(0, source.shape[1])
     values = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
     done = 0
-    for run in runs_of(rows):
-        read_exactly(source, batch, heads, run, values[:, :, done : done + len(run)])
-        done += len(run)
+    for span, places in spans_of(rows, source, len(batch) * len(heads)):
+        if isinstance(places, slice):
+            count = len(span)
+            read_exactly(source, batch, heads, span, values[:, :, done : done + count])
+        else:
+            count = len(places)
+            block = np.empty((len(batch), len(heads), len(span), source.shape[3]))
+            read_exactly(source, batch, heads, span, block)
+            values[:, :, done : done + count] = block[:, :, places]
+        done += count
     return values

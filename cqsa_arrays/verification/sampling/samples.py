@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from ...engine import Inputs
+from ...planner.sample import Expected
 from ...storage.arguments.changes import releasing_idle_files
 from ..reports.coverage import out_of
 from ..reports.error_report import ErrorReport
 from ..reports.outputs_report import OutputsReport
+from ..reports.tolerance import tolerance_error
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, RowChoice, StoredArrays, check_outputs, row_count, tolerance_dtype, with_rows
+from .checks import Computation, RowChoice, StoredArrays, compare_outputs, row_count, tolerance_dtype, with_rows
 from .row_search import MAX_PLACES, RowSearch, all_nan_outputs
 
 
@@ -21,11 +25,21 @@ def check_sample(
     ``seed`` is that of the sample, or None if all rows are checked. ``arrays`` are the same outputs as arrays of a
     file, if they are in one.
     """
+    if tolerance is not None and not tolerance >= 0:
+        raise tolerance_error(tolerance)
 
     def check(rows: RowChoice) -> ErrorReport | OutputsReport:
+        expected = computation.expected_without_bounds(outputs, rows, progress)
+        if expected is not None:
+            report = compare(expected)
+            if _needs_no_bounds(report):
+                return report
+        return compare(computation.expected(outputs, rows, progress))
+
+    def compare(expected: Mapping[str, Expected]) -> ErrorReport | OutputsReport:
         if not computation.is_softmax:
-            return check_outputs(computation, outputs, rows, tolerance=tolerance, progress=progress, arrays=arrays)
-        reference = attention_reference(computation.expected(outputs, rows, progress))
+            return compare_outputs(computation, outputs, expected, tolerance=tolerance, arrays=arrays)
+        reference = attention_reference(expected)
         out = computation.output_rows(outputs, arrays, "out", reference.rows)
         lse = None
         if "lse" in outputs.named:
@@ -45,3 +59,13 @@ def check_sample(
         if not tokens.size:
             return report
         return check(with_rows(rows, tokens))
+
+
+def _needs_no_bounds(report: ErrorReport | OutputsReport) -> bool:
+    """Whether a ``report`` without error bounds has the verdict of one with them.
+
+    Beyond the plain tolerance of a row, an error that flushed weights explain would leave that row undetermined.
+    """
+    if isinstance(report, ErrorReport) and report.worst_row.error > report.tolerance.row:
+        return False
+    return report.passed

@@ -303,7 +303,7 @@ self_test.compute = compute
 plain = cqsa.attention(q, k, v, causal=True, options=cqsa.Options(kernel="numba"))
 np.testing.assert_allclose(plain, out, rtol=0, atol=1e-14)
 assert cqsa.verify(out, q, k, v, causal=True).passed and not cqsa.verify(out * 1.0001, q, k, v, causal=True).passed
-assert type(sys.modules["cqsa_arrays.operations.attention.reference.numba_sums"].loops.products).__name__ == "function"
+assert type(sys.modules["cqsa_arrays.kernels.numba.loops"].products).__name__ == "function"
 """
 
 

@@ -17,11 +17,12 @@ from cqsa_arrays.cli import main
 from cqsa_arrays.engine import progress
 from cqsa_arrays.kernels.numba import loops
 from cqsa_arrays.operations import exact
-from cqsa_arrays.operations.attention.reference import numba_sums, sweeps
+from cqsa_arrays.operations.attention.reference import numba_steps, sweeps, tasks
 from cqsa_arrays.operations.attention.reference import rows as reference
-from cqsa_arrays.operations.attention.reference.block_sums import BlockSums, Scores
-from cqsa_arrays.operations.attention.reference.numba_sums import NumbaSums, NumbaSumsAndBounds
+from cqsa_arrays.operations.attention.reference.numba_steps import CompiledBounds
 from cqsa_arrays.operations.attention.reference.rounding import ScoreRounding
+from cqsa_arrays.operations.attention.reference.steps import Steps
+from cqsa_arrays.operations.attention.reference.sums import exponentials
 from cqsa_arrays.planner.sample import Sample
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
@@ -30,6 +31,7 @@ from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.storage.base.rawfile import RawFile
 from cqsa_arrays.storage.sources.inputs import Inputs
 from cqsa_arrays.system import ordered
+from cqsa_arrays.verification.sampling.checks import Computation
 
 KEYS = 2503
 PRODUCT = DotProduct(0.7)
@@ -97,6 +99,7 @@ def treat_as_long(monkeypatch):
 @pytest.mark.parametrize("case", CASES)
 def test_compiled_loops_give_the_results_and_bounds_of_numpy(case, is_long, monkeypatch):
     expected = results(**CASES[case], loops=False)
+    monkeypatch.setattr(tasks, "_COMPILED_DIFFERENCES", 0)
     if is_long:
         treat_as_long(monkeypatch)
     for i, (actual, wanted) in enumerate(zip(results(**CASES[case]), expected, strict=True)):
@@ -115,9 +118,9 @@ def test_the_number_of_threads_changes_no_bit(monkeypatch):
 @pytest.mark.parametrize(
     ("score", "is_long", "needed"),
     [
-        (PRODUCT, False, {"products"}),
-        (Distance("gaussian"), False, {"squared_distances"}),
-        (PRODUCT, True, {"products", "product_sizes", "rounding_sums", "largest_of", "key_hashes", "has_repeats"}),
+        (PRODUCT, False, set()),
+        (Distance("gaussian"), False, set()),
+        (PRODUCT, True, {"product_sizes", "rounding_sums", "largest_of", "key_hashes", "has_repeats"}),
         (Distance("gaussian"), True, {"squared_distances", "rounding_sums", "largest_of", "key_hashes", "has_repeats"}),
     ],
 )
@@ -133,14 +136,14 @@ def test_a_check_compiles_the_loops_that_it_runs_and_no_others(score, is_long, n
         called.clear()
 
     compiled = set()
-    for module in (loops, numba_sums):
+    for module in (loops, numba_steps):
         monkeypatch.setattr(module, "compile_by_calling", compile_by_calling)
         for name in vars(module).keys() & OUTER_LOOPS:
             monkeypatch.setattr(module, name, record_calls(name, getattr(module, name)))
     if is_long:
         treat_as_long(monkeypatch)
     results(score=score)
-    assert compiled == called == needed | {"exponentials", "weighted_sums"}
+    assert compiled == called == needed
 
 
 def test_a_bias_of_minus_infinity_hides_nan():
@@ -150,13 +153,14 @@ def test_a_bias_of_minus_infinity_hides_nan():
 
 def test_the_exponential_is_exact_to_the_last_place():
     x = -np.concatenate([np.linspace(0, 750, 20_001), np.logspace(-20, 300, 999), [np.inf]])
-    one = np.ones((1, 1))
-    _, weights, _ = NumbaSums().sums(Scores(x[None, :, None], one, None), np.zeros((1, len(x))), one)
+    by_loop = np.empty((1, len(x)))
+    loops.exponentials(x[None], np.zeros(1), by_loop, np.zeros(1))
     exact = np.exp(x.astype(np.longdouble))
-    assert (np.abs(weights[0] - exact) <= np.spacing(exact.astype("f8"))).all()
+    for weights in (by_loop[0], exponentials(x)):
+        assert (np.abs(weights - exact) <= np.spacing(exact.astype("f8"))).all()
 
 
-@pytest.mark.parametrize("steps", [BlockSums(), NumbaSumsAndBounds()], ids=["NumPy", "compiled"])
+@pytest.mark.parametrize("steps", [Steps(), CompiledBounds()], ids=["NumPy", "compiled"])
 @pytest.mark.parametrize("pair", [None, (3, 4000), (3, 19_999), (9000, 12_000)])
 def test_only_equal_float16_keys_count_as_repeats(steps, pair):
     keys = np.random.default_rng(0).normal(size=(20_000, 8)).astype("f2").astype("f8")
@@ -171,7 +175,7 @@ def test_only_equal_float16_keys_count_as_repeats(steps, pair):
 def test_the_compiled_loop_finds_the_largest_magnitude(number):
     array = np.zeros((3, 37))
     array[1, 5] = number
-    np.testing.assert_equal(NumbaSumsAndBounds().largest(array), abs(number))
+    np.testing.assert_equal(CompiledBounds().largest(array), abs(number))
 
 
 @pytest.fixture(scope="module")
@@ -193,6 +197,8 @@ def test_each_row_of_a_window_reads_only_its_keys(window_output, monkeypatch):
         return sum(sizes)
 
     # Keys, values, the query, the output and its log-sum-exp. The samples that identify the inputs cancel.
+    assert bytes_read(12) - bytes_read(2) == 10 * ((2 * 128 + 2) * 16 + 4)
+    monkeypatch.setattr(Computation, "expected_without_bounds", lambda *_: None)
     assert bytes_read(12) - bytes_read(2) == 10 * ((2 * 128 + 2) * 16 + 4)
     monkeypatch.setattr(sweeps, "_MAX_KEPT_ELEMENTS", 8)  # too many keys to keep, so each sweep reads them
     assert bytes_read(12) - bytes_read(2) == 10 * ((3 * 128 + 2) * 16 + 4)
@@ -221,12 +227,12 @@ def test_the_bounds_of_numpy_reuse_their_arrays():
         finally:
             tracemalloc.stop()
 
-    assert peak_arrays(BlockSums().sizes, PRODUCT, queries, keys, scores) < 3.5
+    assert peak_arrays(Steps().sizes, PRODUCT, queries, keys, scores) < 3.5
     assert peak_arrays(rounding.add, scores, weights, weights, np.empty(0, np.int64), keys) < 4.5
 
 
-@pytest.mark.parametrize(("largest_error", "exponentials"), [(1e-6, 1), (9e-4, 1), (0.1, 2), (50.0, 2)])
-def test_small_errors_of_a_log_sum_exp_need_no_second_exponential(largest_error, exponentials, monkeypatch):
+@pytest.mark.parametrize(("largest_error", "count"), [(1e-6, 1), (9e-4, 1), (0.1, 2), (50.0, 2)])
+def test_small_errors_of_a_log_sum_exp_need_no_second_exponential(largest_error, count, monkeypatch):
     rng = np.random.default_rng(0)
     scores = rng.normal(size=(5, 300))
     errors = rng.uniform(0, largest_error, scores.shape)
@@ -236,7 +242,7 @@ def test_small_errors_of_a_log_sum_exp_need_no_second_exponential(largest_error,
     monkeypatch.setattr(exact, "_largest_and_weights", lambda scores: calls.append(1) or weights_of(scores))
     tile = exact._tile_lse(SimpleNamespace(scores=scores, errors=errors, overflows=None))
     np.testing.assert_allclose(tile.upper - tile.lse, expected, rtol=2e-7)
-    assert len(calls) == exponentials
+    assert len(calls) == count
 
 
 @pytest.mark.parametrize(
@@ -254,6 +260,7 @@ def test_sampled_rows_are_not_read_again_for_each_tile(function, inputs, monkeyp
         return read_rows(source, batch, heads, rows)
 
     monkeypatch.setattr(exact, "read_rows", counted)
+    monkeypatch.setattr(Computation, "expected_without_bounds", lambda *_: None)
     monkeypatch.setattr(exact, "TILE_PAIRS", 1 << 12)
 
     def reads_for(tokens):
@@ -304,15 +311,15 @@ def test_the_temporaries_of_each_tile_do_not_fault_again():
 
 
 def test_a_check_that_takes_a_fraction_of_a_second_does_not_compile_the_bounds(monkeypatch):
-    monkeypatch.setattr(NumbaSumsAndBounds, "load", None)
+    monkeypatch.setattr(CompiledBounds, "load", None)
     x = Blocks(np.random.default_rng(0).normal(size=(1, 1, 20_000, 3)))
     reference.reference_rows(x, x, x, np.arange(256), attention=Attention(Full(), PRODUCT), arithmetic="float32")
 
 
 def test_the_first_rows_of_a_long_causal_check_use_the_compiled_bounds(monkeypatch):
-    monkeypatch.setattr(reference, "_ROWS_AT_ONCE", 2)
+    monkeypatch.setattr(tasks, "_ROWS_AT_ONCE", 2)
     monkeypatch.setattr(reference, "_COMPILED_BOUNDS_PAIRS", 1000)
-    monkeypatch.setattr(BlockSums, "sizes", None)
+    monkeypatch.setattr(Steps, "sizes", None)
     x = Blocks(np.random.default_rng(0).normal(size=(1, 1, 1000, 3)))
     rows = np.array([0, 1, 998, 999])
     reference.reference_rows(x, x, x, rows, attention=Attention(Causal(0), PRODUCT), arithmetic="float32")
@@ -321,14 +328,14 @@ def test_the_first_rows_of_a_long_causal_check_use_the_compiled_bounds(monkeypat
 def scored_blocks(mask, monkeypatch):
     """Run a long check of 64 rows against 2^17 keys. Return the rows and keys of each product in both sweeps."""
     shapes = []
-    base = NumbaSums.base
+    base = Steps.base
 
     def counted(self, score, queries, keys):
         shapes.append((queries.shape[1], len(keys)))
         return base(self, score, queries, keys)
 
-    monkeypatch.setattr(NumbaSums, "base", counted)
-    monkeypatch.setattr(reference, "LONG_PAIRS", 0)
+    monkeypatch.setattr(Steps, "base", counted)
+    treat_as_long(monkeypatch)
     x = Blocks(np.broadcast_to(np.zeros(128), (1, 1, 1 << 17, 128)))
     rows = np.arange(1, 65) * 2048 - 1
     reference.reference_rows(x, x, x, rows, attention=Attention(mask, PRODUCT), arithmetic="float32")

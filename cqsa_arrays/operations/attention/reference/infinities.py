@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ...exact import finite
-from .block_sums import Scores
+from .steps import Scores
 
 
 @dataclass(frozen=True, slots=True, eq=False)

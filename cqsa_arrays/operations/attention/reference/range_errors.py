@@ -8,7 +8,7 @@ import numpy as np
 
 from ...exact import finite
 from ...float_limits import FloatLimits, split_errors
-from .block_sums import Scores
+from .steps import Scores
 
 # Above this many steps, a float16 weight has all its digits.
 _SUBNORMAL_STEPS = 2.0**11

@@ -15,6 +15,9 @@ DEVIATIONS = 4
 SCORE_ERROR = {"float32": DEVIATIONS * 2.0**-24, "float64": 2 * DEVIATIONS * 2.0**-53}
 """Largest error of a score, relative to the numbers that are rounded. In float64 the reference rounds as well."""
 
+UNDETERMINED = 1e-2
+"""Largest relative change by rounded scores at which a row is still determined."""
+
 # Number of partial sums at which the size of a sum of products is measured.
 PARTIAL_SUMS = 4
 
@@ -47,7 +50,6 @@ class ScoreRounding:
         # Each row divides its values by a unit before it squares them, so that its largest terms stay in range.
         # The unit is 0 while all its terms are.
         self._units = np.zeros(shape)
-        self._running = np.zeros(shape)
         self._lse = np.zeros(shape)
         # For each row, the sums of w^2 v, w^2 and w^2 |v|^2, where w is first the possible change of a weight, then the
         # weight itself.
@@ -55,9 +57,8 @@ class ScoreRounding:
         # If keys repeat, for each group and row, the sums of w v and w with a random sign, the same for equal keys.
         self._groups = np.zeros((GROUPS if repeats else 0, *shape, value_dim + 1))
 
-    def merge(self, other: ScoreRounding, rows: np.ndarray, running: np.ndarray) -> None:
-        """Add the keys of ``other``, which has some ``rows``. ``running`` (m, g, rows, Dv) are the sums so far."""
-        self._running[:, rows] = np.maximum(self._running[:, rows], norms(finite(running)).max(axis=0))
+    def merge(self, other: ScoreRounding, rows: np.ndarray) -> None:
+        """Add the keys of ``other``, which has some ``rows``."""
         self.add_sums(other._lse, other._sums, other._groups, other._units, rows)
 
     def add_sums(
@@ -137,18 +138,18 @@ class ScoreRounding:
             group[..., -1] = changes[..., in_group] @ signs
         self.add_sums(lse, sums, groups, units)
 
-    def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> np.ndarray:
-        """Return the fields of the ``Rounding`` of these results, (4, g, R)."""
+    def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray, peaks: np.ndarray) -> np.ndarray:
+        """Return the fields of the ``Rounding`` of these results, (4, g, R). ``peaks`` are those of ``RowSums``."""
         units = np.where(self._units > 0, self._units, 1.0)
         # The finite elements of a row are rounded as usual, whatever its other elements hold.
         is_finite = np.isfinite(lse) & np.isfinite(out).any(axis=2)
         out = finite(out) / units[..., None]
-        out_error, spread = (_distance(sums, out) for sums in self._sums)
+        out_error, spread = (distance_from(sums, out) for sums in self._sums)
         if len(self._groups):
             groups = norms(self._groups[..., :-1] - self._groups[..., -1:] * out)
             out_error = np.maximum(out_error, norms(np.moveaxis(groups, 0, -1)))
         units = units / weight_sum
-        fields = np.array([units * out_error, self._lse / weight_sum, units * spread, self._running / weight_sum])
+        fields = np.array([units * out_error, self._lse / weight_sum, units * spread, peaks / weight_sum])
         return np.where(is_finite, fields, 0.0)
 
 
@@ -162,7 +163,7 @@ def directions_and_peaks(vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return directions, peaks
 
 
-def _distance(sums: np.ndarray, out: np.ndarray) -> np.ndarray:
+def distance_from(sums: np.ndarray, out: np.ndarray) -> np.ndarray:
     """Return sqrt(sum_j w_j^2 |v_j - out|^2), rounded up, from the sums of w^2 v, w^2 and w^2 |v|^2.
 
     The squares of values that are close to each other cancel. The largest possible loss, 1e-7 of the values, is added,

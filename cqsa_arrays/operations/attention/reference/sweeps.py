@@ -1,46 +1,46 @@
-"""The two sweeps of the reference over the keys of one head.
+"""Two sweeps over the keys of one head that find the rows of the reference with all their error bounds.
 
+The first finds each row's largest score. The second computes the sums of ``sums.py``, and the bounds from the same
+weights. It leaves out no key, because a kernel may flush a tiny weight, or round it to a large one.
 The caller's thread adds up the sums of the blocks in order, so results do not depend on the number of threads.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import islice, pairwise
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
 
-from ....scoring.attention import Attention
-from ....scoring.definitions import in_intervals, meets_condition, scores_of
-from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
-from ....storage.sources.pair_arrays import PairArray
+from ....scoring.scores.score import DotProduct
 from ....system.blas import single_threaded_blas_here
 from ....system.maps import keep_freed_heap
 from ....system.ordered import in_order
-from ...exact import VisibleKeys, finite
+from ...exact import finite
 from ...float_limits import FloatLimits, score_overflows
-from .block_sums import REPEAT_TOKENS, BlockSums, Scores
 from .infinities import Infinities
+from .pairs import HeadPairs
 from .range_errors import RangeErrors
 from .rounding import SCORE_ERROR, ScoreRounding
+from .steps import REPEAT_TOKENS, Scores, Steps
+from .sums import RowSums, TileSums, exponentials, finite_shift, tile_sums
 
-# Pairs for which a condition is evaluated at once, in 64-bit integers.
-_CONDITION_PAIRS = 1 << 16
 # The temporary arrays of a block, for each of its scores or each element of its keys.
 _TEMPORARY_BYTES = 64
 # Rows that see few keys spend their time on short reads. Up to this many elements are kept for the second sweep.
 _MAX_KEPT_ELEMENTS = 1 << 22
+# Beyond this, the last bits of a product change its weight.
+_MAX_BLAS_PRODUCT = 1e13
 
 
 class _Sums(NamedTuple):
     """What one block adds to the ``rows`` with these indices. ``infinities`` is None if its values are finite."""
 
     rows: np.ndarray
-    weight_sums: np.ndarray
-    value_sums: np.ndarray
+    tile: TileSums
     rounding: ScoreRounding
     infinities: Infinities | None
     range_errors: RangeErrors
@@ -70,66 +70,50 @@ class KeyBlock(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class HeadReference:
-    """The attention of ``queries`` (g, R, D) of g ``heads``, which see the same keys.
+    """The attention of some ``pairs``.
 
-    ``read("k", tokens)`` returns their keys, and ``read("v", tokens)`` their values. ``advance`` is called with each
-    fraction of the work that has been done; the fractions add up to 1.
+    ``advance`` is called with each fraction of the work that has been done; the fractions add up to 1.
     """
 
-    queries: np.ndarray
-    batch: int
-    heads: Range
-    read: Callable[[str, np.ndarray], np.ndarray]
-    value_dim: int
-    seen: VisibleKeys
-    attention: Attention
-    masks: Sequence[PairArray]
-    bias: PairArray | None
-    arithmetic: str
+    pairs: HeadPairs
     limits: FloatLimits
-    steps: BlockSums
+    steps: Steps
     block_tokens: int
     threads: int
     advance: Callable[[float], None]
 
     def results(self) -> HeadResults:
         """Return the results, with the errors that a kernel may have."""
-        block_keys = min(self.block_tokens, int(self.seen.key_counts.max()))
-        keep_freed_heap(_TEMPORARY_BYTES * block_keys * max(self.steps.rows_at_once, self.queries.shape[2]))
+        block_keys = min(self.block_tokens, int(self.pairs.seen.key_counts.max()))
+        keep_freed_heap(_TEMPORARY_BYTES * block_keys * max(self.steps.rows_at_once, self.pairs.queries.shape[2]))
         kept_keys: dict[int, np.ndarray] = {}  # by the number of their block
         largest, repeats = self._first_sweep(kept_keys)
-        shift = np.where(largest == -np.inf, 0.0, largest)  # -inf minus -inf would be NaN
-        weight_sum = np.zeros(shift.shape)
-        value_sum = np.zeros((*shift.shape, self.value_dim))
-        rounding = ScoreRounding(shift, self.value_dim, self.arithmetic, repeats=repeats)
-        infinities = Infinities.none(value_sum.shape)
-        range_errors = RangeErrors.none(value_sum.shape)
+        shift = finite_shift(largest)
+        totals = RowSums(shift.shape, self.pairs.value_dim)
+        rounding = ScoreRounding(shift, self.pairs.value_dim, self.pairs.arithmetic, repeats=repeats)
+        infinities = Infinities.none(totals.out.shape)
+        range_errors = RangeErrors.none(totals.out.shape)
 
         @np.errstate(all="ignore")
         @single_threaded_blas_here()
         def compute(block: KeyBlock) -> list[_Sums]:
-            keys = kept_keys.pop(block.number) if block.number in kept_keys else self.read("k", block.tokens)
+            keys = kept_keys.pop(block.number) if block.number in kept_keys else self.pairs.read("k", block.tokens)
             return self._block_sums(block, keys, shift, repeats)
 
         def take(_block: KeyBlock, block_sums: list[_Sums]) -> None:
             for sums in block_sums:
                 rows = sums.rows
-                # The first axis counts ranges of keys. The error bound needs the running sum after each.
-                running = sums.value_sums
-                for earlier, later in pairwise(running):  # cumsum is slow along the first axis
-                    later[...] += earlier
-                running += value_sum[:, rows]
-                value_sum[:, rows] = running[-1]
-                weight_sum[:, rows] += sums.weight_sums
-                rounding.merge(sums.rounding, rows, running)
+                totals.add(rows, sums.tile)
+                rounding.merge(sums.rounding, rows)
                 range_errors.merge(sums.range_errors, np.s_[:, rows])
                 if sums.infinities is not None:
                     infinities.merge(sums.infinities, np.s_[:, rows])
 
         in_order(self._blocks(first_sweep=False), compute, take, self.threads)
-        out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
-        lse = largest + np.log(weight_sum)
-        errors = rounding.result(out, lse, weight_sum)
+        out = totals.out
+        lse = totals.lse
+        weight_sum = totals.weights
+        errors = rounding.result(out, lse, weight_sum, totals.peaks)
         for sums in (infinities.sums, infinities.weightless):
             sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
         range_errors.normalize(weight_sum)
@@ -141,7 +125,7 @@ class HeadReference:
 
     def _block_sums(self, block: KeyBlock, keys: np.ndarray, shift: np.ndarray, repeats: bool) -> list[_Sums]:
         """Return what one block adds in the second sweep, where the weights are ``exp(score - shift)``."""
-        values = self.read("v", block.tokens)
+        values = self.pairs.read("v", block.tokens)
         buckets = np.empty(0, np.int64)
         if repeats:  # the top five bits of a key's hash choose its group and its sign
             buckets = (self.steps.hashes(keys) >> np.uint64(59)).astype(np.int64)
@@ -149,21 +133,23 @@ class HeadReference:
         are_finite = np.isfinite(largest_value)
         finite_values = values if are_finite else finite(values)
         largest_finite = largest_value if are_finite else float(np.abs(finite_values).max())
-        score_error = SCORE_ERROR[self.arithmetic]
+        score_error = SCORE_ERROR[self.pairs.arithmetic]
+        places = np.arange(len(values))
         sums = []
-        for rows, pairs in self._scores(block, keys, score_error):
+        for rows, scored in self._scores(block, keys, score_error):
             # Hidden pairs have the score -inf too, so this hides them and the weightless ones.
-            summed = pairs if are_finite else pairs._replace(visible=pairs.scores != -np.inf)
-            weights, weight_sums, value_sums = self.steps.sums(summed, shift[:, rows], values)
-            rounding = ScoreRounding(shift[:, rows], self.value_dim, self.arithmetic, repeats=repeats)
-            self.steps.add_rounding(rounding, pairs, weights, buckets, values, largest_value)
+            counted = None if are_finite else scored.scores != -np.inf
+            weights = exponentials(np.subtract(scored.scores, shift[:, rows, None], order="C"))
+            tile = tile_sums(shift[:, rows], weights, values, places, self.pairs.arithmetic, counted)
+            rounding = ScoreRounding(shift[:, rows], self.pairs.value_dim, self.pairs.arithmetic, repeats=repeats)
+            self.steps.add_rounding(rounding, scored, weights, buckets, values, largest_value)
             infinities = None
             if not are_finite:
-                infinities = Infinities.of_block(pairs, shift[:, rows], values, score_error)
+                infinities = Infinities.of_block(scored, shift[:, rows], values, score_error)
             range_errors = RangeErrors.of_block(
-                pairs, shift[:, rows], weights, finite_values, largest_finite, self.limits, score_error
+                scored, shift[:, rows], weights, finite_values, largest_finite, self.limits, score_error
             )
-            sums.append(_Sums(rows, weight_sums, value_sums, rounding, infinities, range_errors))
+            sums.append(_Sums(rows, tile, rounding, infinities, range_errors))
         return sums
 
     def _first_sweep(self, kept_keys: dict[int, np.ndarray]) -> tuple[np.ndarray, bool]:
@@ -172,15 +158,15 @@ class HeadReference:
         Equal keys have equal rounding errors, which do not average out. If the rows see few keys, this adds them all
         to ``kept_keys``.
         """
-        keeps_keys = self.seen.pairs * self.queries.shape[2] <= _MAX_KEPT_ELEMENTS
-        largest = np.full(self.queries.shape[:2], -np.inf)
+        keeps_keys = self.pairs.seen.pairs * self.pairs.queries.shape[2] <= _MAX_KEPT_ELEMENTS
+        largest = np.full(self.pairs.queries.shape[:2], -np.inf)
         repeats = False
         first_hashes: np.ndarray | None = None
 
         @np.errstate(all="ignore")
         def compute(block: KeyBlock) -> np.ndarray:
             nonlocal repeats, first_hashes
-            keys = self.read("k", block.tokens)
+            keys = self.pairs.read("k", block.tokens)
             if keeps_keys:
                 kept_keys[block.number] = keys.copy()  # the next read reuses the buffer
             if not repeats:
@@ -189,7 +175,7 @@ class HeadReference:
                     first_hashes, hashes = hashes[:REPEAT_TOKENS], hashes[REPEAT_TOKENS:]
                 if self.steps.has_repeats(hashes, first_hashes):
                     repeats = True
-            return np.hstack([pairs.scores.max(axis=2) for _, pairs in self._scores(block, keys, 0.0)])
+            return np.hstack([scored.scores.max(axis=2) for _, scored in self._scores(block, keys, 0.0)])
 
         def take(block: KeyBlock, maxima: np.ndarray) -> None:
             largest[:, block.rows] = np.maximum(largest[:, block.rows], maxima)
@@ -201,58 +187,54 @@ class HeadReference:
 
     def _blocks(self, *, first_sweep: bool) -> Iterator[KeyBlock]:
         """Yield the blocks that any row sees, and count the progress. The first sweep takes a quarter of the time."""
-        for number, (tokens, rows, pairs) in enumerate(self.seen.blocks(self.block_tokens)):
-            if pairs == len(rows) * len(tokens) and not isinstance(self.attention.mask, Condition):
+        for number, (tokens, rows, pairs) in enumerate(self.pairs.seen.blocks(self.block_tokens)):
+            if pairs == len(rows) * len(tokens) and not self.pairs.has_condition:
                 yield KeyBlock(number, tokens, rows, None)
             else:
-                visible = self._visible(rows, tokens)
+                visible = self.pairs.visible(rows, tokens)
                 sees_keys = visible.any(axis=1)
                 if sees_keys.any():
                     yield KeyBlock(number, tokens, rows[sees_keys], visible[sees_keys])
-            self.advance((0.25 if first_sweep else 0.75) * pairs / self.seen.pairs)
-
-    def _visible(self, rows: np.ndarray, keys: np.ndarray) -> np.ndarray:
-        mask = self.attention.mask
-        visible = in_intervals(self.seen.intervals[..., rows], keys)
-        if isinstance(mask, Condition):
-            for part in Range(0, len(rows)).split(max(1, _CONDITION_PAIRS // len(keys))):
-                queries = self.seen.rows[rows[part.slice]]
-                arrays = [array.read(self.batch, self.heads, queries, keys)[0] for array in self.masks]
-                visible[part.slice] &= meets_condition(mask, self.batch, self.heads.start, queries, keys, arrays)
-        return visible
+            self.advance((0.25 if first_sweep else 0.75) * pairs / self.pairs.seen.pairs)
 
     def _scores(self, block: KeyBlock, keys: np.ndarray, unit: float) -> Iterator[tuple[np.ndarray, Scores]]:
         """Yield the indices of a few rows at a time, and their scores.
 
         Rounding may move a score by ``unit`` times its size. If ``unit`` is 0, sizes are not computed.
         """
-        score = self.attention.score
+        score = self.pairs.attention.score
         tokens = block.tokens
-        for part in Range(0, len(block.rows)).split(max(1, self.steps.rows_at_once // len(self.queries))):
+        for part in Range(0, len(block.rows)).split(max(1, self.steps.rows_at_once // len(self.pairs.queries))):
             rows = block.rows[part.slice]
-            queries = self.queries[:, rows]
+            queries = self.pairs.queries[:, rows]
             base = self.steps.base(score, queries, keys)  # products or squared distances
+            if isinstance(score, DotProduct) and not self.steps.largest(base) < _MAX_BLAS_PRODUCT:
+                base = _huge_products(score.scale * queries, keys)
             sizes = self.steps.sizes(score, queries, keys, base) if unit else np.zeros(1)
-            scores, sizes = scores_of(self.attention, self.heads, base, sizes, self.seen.rows[rows], tokens, unit)
-            if unit and not score.is_product:
-                is_infinite = np.isinf(base)
-                if is_infinite.any():  # a cap turns an infinite base into a finite score, without rounding
-                    sizes = np.where(is_infinite, 0.0, sizes)
-            visible = None if block.visible is None or block.visible[part.slice].all() else block.visible[part.slice]
-            if self.bias is not None:
-                bias = self.bias.read(self.batch, self.heads, self.seen.rows[rows], tokens)
-                scores = scores + bias
-                sizes = sizes + np.abs(bias)
-                shown = bias != -np.inf
-                if not shown.all():
-                    visible = shown if visible is None else visible & shown
-            overflows = None
+            visible = None if block.visible is None else block.visible[part.slice]
+            bias = self.pairs.bias_at(rows, tokens)
+            scored = self.pairs.scores(rows, tokens, base, visible=visible, bias=bias, sizes=sizes, unit=unit)
             if unit:
-                heads = np.arange(self.heads.start, self.heads.stop)[:, None, None]
-                indices = {"query": self.seen.rows[rows, None], "key": tokens, "head": score.first_head + heads}
+                heads = np.arange(self.pairs.heads.start, self.pairs.heads.stop)[:, None, None]
+                indices = {"query": self.pairs.seen.rows[rows, None], "key": tokens, "head": score.first_head + heads}
                 overflows = score_overflows(
-                    score, queries, keys, base, scores, indices, self.limits, self.steps.largest
+                    score, queries, keys, base, scored.scores, indices, self.limits, self.steps.largest
                 )
-            if visible is not None:
-                scores = np.where(visible, scores, -np.inf)
-            yield rows, Scores(scores, sizes, visible, overflows)
+                scored = scored._replace(overflows=overflows)
+            yield rows, scored.hidden()
+
+
+def _huge_products(queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
+    """Return the products (g, R, n) without BLAS, whose last bits may differ between the sweeps.
+
+    A product of finite vectors that leaves float64 is the first infinity of its running sum, as in a kernel.
+    """
+    products = np.einsum("grd,nd->grn", queries, keys)
+    has_overflowed = ~np.isfinite(products) & np.isfinite(queries).all(axis=2)[..., None]
+    has_overflowed &= np.isfinite(keys).all(axis=1)
+    if not has_overflowed.any():
+        return products
+    sums = np.zeros(products.shape)
+    for d in range(keys.shape[1]):
+        np.add(sums, queries[..., d, None] * keys[:, d], out=sums, where=np.isfinite(sums))
+    return np.where(has_overflowed, sums, products)

@@ -1,4 +1,4 @@
-"""The arithmetic of the reference for R rows of g heads and one block of n keys, in NumPy."""
+"""The steps of the reference that loops may replace, in NumPy. They take R rows of g heads and a block of n keys."""
 
 from __future__ import annotations
 
@@ -17,9 +17,6 @@ from ....system.maps import allocate
 from ...exact import finite
 from ...float_limits import ScoreOverflows, largest_magnitude
 from .rounding import PARTIAL_SUMS, ROUNDING, ScoreRounding, directions_and_peaks
-
-MEASURE_TOKENS = 1024
-"""Number of keys after which the running sum of values is measured."""
 
 REPEAT_TOKENS = 4096
 """Number of consecutive keys among which equal ones are searched."""
@@ -44,11 +41,18 @@ class Scores(NamedTuple):
     visible: np.ndarray | None
     overflows: ScoreOverflows | None = None
 
+    def hidden(self) -> Scores:
+        """Return these with the score -inf for the pairs that are not visible."""
+        if self.visible is None:
+            return self
+        return self._replace(scores=np.where(self.visible, self.scores, -np.inf))
 
-class BlockSums(threading.local):
-    """The steps whose time grows with the number of pairs. A subclass may replace them by compiled loops."""
+
+class Steps(threading.local):
+    """Products, distances and the terms of the error bounds. In long checks, subclasses use compiled loops."""
 
     rows_at_once = 64
+    is_compiled = False
 
     def __init__(self) -> None:
         self._buffers: dict[str, np.ndarray] = {}
@@ -61,7 +65,8 @@ class BlockSums(threading.local):
 
     def base(self, score: Score, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
         """Return the scaled products or the squared distances, (g, R, n)."""
-        return base_of(score, queries, keys)
+        rows = queries.reshape(-1, keys.shape[1])  # one product for all heads
+        return base_of(score, rows, keys).reshape(*queries.shape[:2], len(keys))
 
     def sizes(self, score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
         """Return the size of the numbers that are rounded on the way to ``base``, (g, R, n).
@@ -92,16 +97,6 @@ class BlockSums(threading.local):
         sizes *= key_units
         return sizes.reshape(base.shape)
 
-    def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the weights ``exp(score - shift)``, their sums, and the weighted sums of the values.
-
-        There is one sum of values for every ``MEASURE_TOKENS`` keys: (n / MEASURE_TOKENS, g, R, Dv).
-        """
-        weights = np.exp(np.subtract(pairs.scores, shift[..., None], order="C"))
-        parts = [part.slice for part in Range(0, len(values)).split(MEASURE_TOKENS)]
-        value_sums = np.stack([_weighted_sum(weights, values, pairs.visible, part) for part in parts])
-        return weights, weights.sum(axis=2), value_sums
-
     def add_rounding(
         self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray,
         largest_value: float,
@@ -121,24 +116,20 @@ class BlockSums(threading.local):
         return (mixed ^ (mixed >> np.uint64(32))) * np.uint64(HASH_MULTIPLIER)
 
     def has_repeats(self, hashes: np.ndarray, first: np.ndarray) -> bool:
-        """Whether any run of ``REPEAT_TOKENS`` hashes, together with ``first``, holds a hash twice.
-
-        ``first`` has at most ``REPEAT_TOKENS`` hashes.
-        """
-        for run in Range(0, max(1, len(hashes))).split(REPEAT_TOKENS):
-            ascending = np.sort(np.concatenate([first, hashes[run.slice]]))
-            if (np.diff(ascending) == 0).any():
-                return True
-        return False
+        """Do what ``has_equal_hashes`` does."""
+        return has_equal_hashes(hashes, first)
 
 
-def _weighted_sum(weights: np.ndarray, values: np.ndarray, visible: np.ndarray | None, part: slice) -> np.ndarray:
-    """Return the sum over the visible keys of ``part``, (g, R, Dv), of weights (g, R, n) times values (n, Dv)."""
-    if visible is None or np.isfinite(values[part]).all():
-        return weights[..., part] @ values[part]
-    # The weight 0 of a hidden key times its NaN or inf would be NaN: leave hidden keys out row by row.
-    heads = zip(weights[..., part], np.broadcast_to(visible, weights.shape)[..., part], strict=True)
-    return np.array([[row[keys] @ values[part][keys] for row, keys in zip(*head, strict=True)] for head in heads])
+def has_equal_hashes(hashes: np.ndarray, first: np.ndarray) -> bool:
+    """Whether any run of ``REPEAT_TOKENS`` hashes, together with ``first``, holds a hash twice.
+
+    ``first`` has at most ``REPEAT_TOKENS`` hashes.
+    """
+    for run in Range(0, max(1, len(hashes))).split(REPEAT_TOKENS):
+        ascending = np.sort(np.concatenate([first, hashes[run.slice]]))
+        if (ascending[1:] == ascending[:-1]).any():
+            return True
+    return False
 
 
 @cache

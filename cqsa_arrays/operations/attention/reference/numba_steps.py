@@ -1,4 +1,4 @@
-"""``BlockSums`` by Numba loops. ``rounding.py`` has the formulas of the error bounds in NumPy, and explains them."""
+"""``Steps`` by Numba loops. ``rounding.py`` has the formulas of the error bounds in NumPy, and explains them."""
 
 from __future__ import annotations
 
@@ -9,15 +9,12 @@ import numpy as np
 from numba import njit
 
 from ....kernels.numba import loops
-from ....kernels.numba.loops import FUSED, REORDERED, RUN, SPAN, ZERO, dots, transpose, transposed
+from ....kernels.numba.loops import FUSED, REORDERED, SPAN, ZERO, dots, transpose, transposed
 from ....scoring.definitions import bandwidths
 from ....scoring.scores.score import DotProduct, Score
-from ....system.arithmetic import ceil_div
 from ....system.compiled import cached_on_disk, compile_by_calling
-from .block_sums import COMPILED_ROWS, HASH_MULTIPLIER, MEASURE_TOKENS, REPEAT_TOKENS, BlockSums, Scores, hash_factors
 from .rounding import GROUPS, PARTIAL_SUMS, ROUNDING, ScoreRounding
-
-assert RUN == MEASURE_TOKENS, "the error bounds need the running sum after each run of the loops"
+from .steps import COMPILED_ROWS, HASH_MULTIPLIER, REPEAT_TOKENS, Scores, Steps, hash_factors
 
 _LARGEST = sys.float_info.max
 _TINY = sys.float_info.min
@@ -33,49 +30,37 @@ _MIN_SQUARES = 1e-250
 _TABLE_BITS = (8 * REPEAT_TOKENS - 1).bit_length()
 
 
-class NumbaSums(BlockSums):
-    """Computes the result by loops, and its error bounds by NumPy.
+class CompiledDistances(Steps):
+    """Computes distances by a loop: NumPy needs several passes over the pairs for each coordinate.
 
     Arrays that a method returns are valid until its next call in the same thread.
     """
 
+    is_compiled = True
+
     @staticmethod
     def load(score: Score) -> None:
         """Compile the loops that ``score`` needs, or load them from disk. Raises MemoryError."""
-        if isinstance(score, DotProduct):
-            loops.load_for_products()
-        else:
-            loops.load_for_distances()
+        if not isinstance(score, DotProduct):
+            compile_by_calling(_call_distances, "loop of the reference's distances")
 
     def base(self, score: Score, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
+        if isinstance(score, DotProduct):
+            return super().base(score, queries, keys)
         rows = _matrix(queries)
         out = self.buffer("base", len(rows), len(keys))
-        if isinstance(score, DotProduct):
-            loops.products(score.scale * rows, keys, out)
-        else:
-            loops.squared_distances(rows, keys, 1 / bandwidths(score, keys.shape[1]), out)
+        loops.squared_distances(rows, keys, 1 / bandwidths(score, keys.shape[1]), out)
         return out.reshape(*queries.shape[:2], -1)
 
-    def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        weights = self.buffer("weights", shift.size, len(values))
-        visible = np.ones(pairs.scores.shape, bool)
-        if pairs.visible is not None:
-            visible[...] = pairs.visible
-        weight_sum = np.zeros(shift.shape)
-        acc = np.zeros((ceil_div(len(values), RUN), shift.size, values.shape[1]))
-        loops.exponentials(_matrix(pairs.scores), shift.flatten(), weights, weight_sum.ravel())
-        loops.weighted_sums(weights, visible.reshape(weights.shape), values, acc)
-        return weights.reshape(visible.shape), weight_sum, acc.reshape(len(acc), *shift.shape, -1)
 
-
-class NumbaSumsAndBounds(NumbaSums):
+class CompiledBounds(CompiledDistances):
     """Also computes the error bounds by loops. These are faster, but take seconds to compile."""
 
     rows_at_once = COMPILED_ROWS
 
     @staticmethod
     def load(score: Score) -> None:
-        NumbaSums.load(score)
+        CompiledDistances.load(score)
         compile_by_calling(_call_bounds, "loops of the error bounds")
         if isinstance(score, DotProduct):
             compile_by_calling(_call_product_sizes, "error bounds of dot products")
@@ -163,7 +148,7 @@ def _normalized(vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 @cached_on_disk
 @njit(nogil=True, fastmath=FUSED)
 def product_sizes(queries: np.ndarray, keys: np.ndarray, out: np.ndarray) -> None:
-    """Write ``BlockSums.sizes`` of each dot product to ``out`` (R, n). A bound needs few digits, so it uses float32.
+    """Write ``Steps.sizes`` of each dot product to ``out`` (R, n). A bound needs few digits, so it uses float32.
 
     The size is the norm of the product's terms, plus a multiple of the norm of its running sum, which is measured after
     each of ``PARTIAL_SUMS`` nearly equal ranges of coordinates. Vectors are scaled, so that no square overflows.
@@ -294,7 +279,7 @@ def key_hashes(bits: np.ndarray, factors: np.ndarray, out: np.ndarray) -> None:
 @cached_on_disk
 @njit(nogil=True)
 def has_repeats(hashes: np.ndarray, first: np.ndarray) -> bool:
-    """Do what ``BlockSums.has_repeats`` does, with a hash table."""
+    """Do what ``has_equal_hashes`` does, with a hash table."""
     table = np.zeros(1 << _TABLE_BITS, np.uint64)
     if _inserted_twice(first, table):
         return True
@@ -316,6 +301,11 @@ def _inserted_twice(hashes: np.ndarray, table: np.ndarray) -> bool:
             slot = (slot + 1) & (len(table) - 1)
         table[slot] = entry
     return False
+
+
+def _call_distances() -> None:
+    matrix = np.zeros((1, 1))
+    loops.squared_distances(matrix, matrix, np.zeros(1), matrix)
 
 
 def _call_product_sizes() -> None:
