@@ -20,7 +20,7 @@ from .sums import TileSums, finite_shift, tile_sums
 # The limits of a block: its keys, the elements of its keys and values, and its pairs. It has at least REPEAT_TOKENS
 # keys, unless these have too many elements.
 _BLOCK_TOKENS = 1 << 15
-_BLOCK_ELEMENTS = 1 << 19
+_BLOCK_ELEMENTS = 1 << 20
 _BLOCK_PAIRS = 1 << 20
 _MAX_BLOCK_ELEMENTS = 1 << 23
 # A block of points that is sorted has this many elements.
@@ -32,8 +32,8 @@ _TILE_ROWS = 16
 _MAX_SQUARE = 1e200
 # Smaller scores need no shift.
 _MAX_UNSHIFTED = 30.0
-# Keys that differ in these first coordinates are no repeats.
-_HASHED_DIM = 6
+# The hash of a key mixes its first coordinates by these factors.
+_HASH_FACTORS = np.exp(np.arange(8) / 4)
 
 
 class NeedsBounds(Exception):
@@ -204,53 +204,49 @@ class KeyBlocks:
     def _tile_values(
         self, rows: np.ndarray, near: _Keys, visible: np.ndarray | None, largest_base: np.ndarray, steps: Steps
     ) -> TileValues:
+        """Return what the ``near`` keys add to some ``rows``, none of whose bases exceeds ``largest_base`` (g, R)."""
         pairs = self.pairs
         score = pairs.attention.score
-        queries = pairs.queries[:, rows]
-        base = steps.base(score, queries, near.keys)
         bias = pairs.bias_at(rows, near.tokens) if pairs.has_pair_bias else near.bias
-        sizes = np.zeros(1)
-        unit = 0.0
-        if score.formula is not None:  # its steps may have any errors, so they are followed for each pair
-            unit = self._unit
-            is_product = isinstance(score, DotProduct)
-            sizes = (
-                self._product_sizes(largest_base)[..., None]
-                if is_product
-                else steps.sizes(score, queries, near.keys, base)
-            )
-        scored = pairs.scores(rows, near.tokens, base, visible=visible, bias=bias, sizes=sizes, unit=unit).hidden()
+        scored = self._scores(rows, near, visible, bias, largest_base, steps)
         exponents = np.require(scored.scores, np.float64, ["C", "W"])
+        is_unbiased = bias is None and pairs.attention.bias is None
+        is_product = isinstance(score, DotProduct) and score.formula is None and is_unbiased
+        is_moderate = is_product and scored.visible is None and largest_base.max() < _MAX_UNSHIFTED
+        shift = np.zeros(largest_base.shape) if is_moderate else exponents.max(axis=2)
 
-        is_plain = isinstance(score, DotProduct) and not unit and bias is None and pairs.attention.bias is None
-        if is_plain and scored.visible is None and largest_base.max() < _MAX_UNSHIFTED:
-            shift = np.zeros(largest_base.shape)
-        else:
-            shift = exponents.max(axis=2)
-        if is_plain:
+        if is_product:
             score_sizes = self._product_sizes(largest_base) + 2 * largest_base
-        elif unit:
-            score_sizes = self._formula_sizes(scored, shift)
-        else:
+        elif score.formula is None:
             score_sizes = self._built_in_sizes(rows, near.tokens, shift, largest_base, bias)
-        if shift.any():
+        else:
+            score_sizes = self._formula_sizes(scored, shift)
+
+        if not is_moderate:
             exponents -= finite_shift(shift)[..., None]
-        if not (is_plain and scored.visible is None and largest_base.max() < GAP):
             # Exponentials that underflow are slow. The weights that this raises are as negligible as those left out.
             exponents.clip(-2 * GAP, np.inf, out=exponents)
         weights = np.exp(exponents, out=exponents)
-
         sums = tile_sums(shift, weights, near.values, near.places, pairs.arithmetic)
-        squares = np.zeros((shift.size, pairs.value_dim + 2))
-        moments = np.zeros(shift.size)
-        if pairs.value_dim:
-            matrix = weights.reshape(shift.size, -1)
-            moments = matrix @ near.squares
-            np.square(matrix, out=matrix)
-            squares[:, :-2] = matrix @ near.values
-            squares[:, -2] = matrix.sum(axis=1)
-            squares[:, -1] = matrix @ near.squares
-        return TileValues(rows, sums, squares.reshape(*shift.shape, -1), moments.reshape(shift.shape), score_sizes)
+        squares, moments = _squares_and_moments(weights, near)
+        return TileValues(rows, sums, squares, moments, score_sizes)
+
+    def _scores(
+        self, rows: np.ndarray, near: _Keys, visible: np.ndarray | None, bias: np.ndarray | None,
+        largest_base: np.ndarray, steps: Steps,
+    ) -> Scores:  # fmt: skip
+        """Return the scores of a tile. Only those of a formula have sizes: its steps may have any errors."""
+        score = self.pairs.attention.score
+        queries = self.pairs.queries[:, rows]
+        base = steps.base(score, queries, near.keys)
+        if score.formula is None:
+            sizes = np.zeros(1)
+        elif isinstance(score, DotProduct):
+            sizes = self._product_sizes(largest_base)[..., None]
+        else:
+            sizes = steps.sizes(score, queries, near.keys, base)
+        unit = 0.0 if score.formula is None else self._unit
+        return self.pairs.scores(rows, near.tokens, base, visible=visible, bias=bias, sizes=sizes, unit=unit).hidden()
 
     def _product_sizes(self, largest_base: np.ndarray) -> np.ndarray:
         """Return a limit on ``Steps.sizes`` of products: no partial sum exceeds the product of the norms."""
@@ -282,6 +278,21 @@ class KeyBlocks:
         return sizes.max(axis=2, where=~is_negligible, initial=0.0)
 
 
+def _squares_and_moments(weights: np.ndarray, keys: _Keys) -> tuple[np.ndarray, np.ndarray]:
+    """Return these fields of ``TileValues``. This overwrites the ``weights`` (g, R, n)."""
+    shape = weights.shape[:2]
+    matrix = weights.reshape(-1, weights.shape[2])
+    squares = np.zeros((len(matrix), keys.values.shape[1] + 2))
+    moments = np.zeros(len(matrix))
+    if keys.values.size:
+        moments = matrix @ keys.squares
+        np.square(matrix, out=matrix)
+        squares[:, :-2] = matrix @ keys.values
+        squares[:, -2] = matrix.sum(axis=1)
+        squares[:, -1] = matrix @ keys.squares
+    return squares.reshape(*shape, -1), moments.reshape(shape)
+
+
 def _stacked(tiles: list[TileValues]) -> TileValues:
     """Return one tile for several that have the same keys and different rows."""
     rows, sums, *others = zip(*tiles, strict=True)
@@ -292,8 +303,5 @@ def _stacked(tiles: list[TileValues]) -> TileValues:
 
 def _hashes(keys: np.ndarray) -> np.ndarray:
     """Return a number for each of (n, D) keys, the same for equal keys."""
-    hashes = keys[:, 0].copy()
-    for column in keys.T[1:_HASHED_DIM]:
-        hashes *= math.e
-        hashes += column
-    return hashes
+    first = keys[:, : len(_HASH_FACTORS)]
+    return np.einsum("nd,d->n", first, _HASH_FACTORS[: first.shape[1]])  # BLAS may round equal rows differently

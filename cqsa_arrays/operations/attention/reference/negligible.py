@@ -85,6 +85,7 @@ def near_points(
     reach = _reach(pairs, rows, tokens, keys, cutoffs)
     queries = pairs.queries[:, rows]
     widths = bandwidths(score, keys.shape[1])
+    factors = widths**-2.0
     # Only the keys in a slab around a query can be near it.
     axis = (keys[:: max(1, len(keys) // _PROBE_KEYS)].std(axis=0) / widths).argmax()
     order = keys[:, axis].argsort()
@@ -101,7 +102,8 @@ def near_points(
         near = []
         for head in range(len(queries)):
             slab = slice(starts[head, place], stops[head, place])
-            squares = base_of(score, queries[head, place, None], coordinates[:, slab].T)[0]
+            differences = coordinates[:, slab] - queries[head, place, :, None]
+            squares = factors @ np.square(differences, out=differences)
             near.append(order[slab][~(squares > reach[head, place])])
         count = sum(map(len, near))
         if not count:
@@ -120,8 +122,8 @@ def base_range(pairs: HeadPairs, rows: np.ndarray, keys: np.ndarray) -> Interval
     """Return limits (g, rows, 1) on the products or squared distances of ``rows`` and ``keys`` (n, D)."""
     score = pairs.attention.score
     queries = pairs.queries[:, rows]
-    radius = np.sqrt(squared_norms(keys).max())
     if isinstance(score, DotProduct):
+        radius = np.sqrt(squared_norms(keys).max())
         largest = abs(score.scale) * radius * np.sqrt(np.vecdot(queries, queries))[..., None]
         return Interval(-largest, largest)
     radius = np.sqrt(squared_norms(keys - keys[0]).max())
@@ -132,9 +134,9 @@ def base_range(pairs: HeadPairs, rows: np.ndarray, keys: np.ndarray) -> Interval
 
 def squared_norms(vectors: np.ndarray) -> np.ndarray:
     """Return the squared norms of (n, D) ``vectors``."""
-    if vectors.shape[1] <= 8:  # a loop along each short vector is slow
+    if vectors.shape[1] <= 16:  # a loop along each short vector is slow
         return np.square(vectors) @ np.ones(vectors.shape[1])
-    return np.einsum("ij,ij->i", vectors, vectors)
+    return np.vecdot(vectors, vectors)
 
 
 def _reach(pairs: HeadPairs, rows: np.ndarray, tokens: Range, keys: np.ndarray, cutoffs: np.ndarray) -> np.ndarray:

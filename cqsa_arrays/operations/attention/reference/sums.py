@@ -60,27 +60,26 @@ def tile_sums(
     """
     matrix = weights.reshape(-1, len(values))
     marks = np.arange(0, places[-1] + 1, MEASURE_TOKENS)
-    starts = places.searchsorted(marks)
-    ends = np.append(starts[np.diff(starts, append=len(values)) > 0], len(values))  # of the parts that have keys
+    ends = sorted({*places.searchsorted(marks).tolist(), len(values)})  # of the parts that have keys
     if counted is not None:
         counted = np.broadcast_to(counted, weights.shape).reshape(matrix.shape)
     running = _sums_of_parts(matrix, values, ends, arithmetic, counted)
-    np.cumsum(running, axis=0, out=running)
+    running.cumsum(axis=0, out=running)
     return TileSums(shift, weights.sum(axis=2), running.reshape(len(running), *shift.shape, values.shape[1]))
 
 
 def _sums_of_parts(
-    weights: np.ndarray, values: np.ndarray, ends: np.ndarray, arithmetic: str, counted: np.ndarray | None
+    weights: np.ndarray, values: np.ndarray, ends: list[int], arithmetic: str, counted: np.ndarray | None
 ) -> np.ndarray:
     """Return the products (m, rows, Dv) of ``weights`` (rows, n) and ``values`` between each two of m + 1 ``ends``."""
     sums = np.empty((len(ends) - 1, len(weights), values.shape[1]))
     if not sums.size:
         return sums
-    if counted is None and len(sums) > 1 and np.diff(ends).max() <= _SHORT_PART_TOKENS:
+    if counted is None and len(sums) > 1 and max(stop - start for start, stop in pairwise(ends)) <= _SHORT_PART_TOKENS:
         return np.add.reduceat(weights.T[:, :, None] * values[:, None], ends[:-1], axis=0, out=sums)
     # A plain product adds its terms one by one, which is less exact than a float64 kernel.
     multiply = pairwise_product if arithmetic == "float64" else np.matmul
-    for number, (start, stop) in enumerate(pairwise(ends.tolist())):
+    for number, (start, stop) in enumerate(pairwise(ends)):
         part = slice(start, stop)
         if counted is None or np.isfinite(values[part]).all():
             sums[number] = multiply(weights[:, part], values[part])
