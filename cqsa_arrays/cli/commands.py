@@ -349,7 +349,7 @@ def compare(arguments: Namespace) -> Verdict:
     else:
         report = compare_files(
             arguments.result, arguments.reference, tolerance=arguments.tolerance, layout=arguments.layout,
-            follow_links=arguments.follow_links, **shared,
+            follow_links=arguments.follow_links, progress=True, **shared,
         )  # fmt: skip
     if arguments.json:
         print(_comparison_json(arguments, report))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,15 +18,17 @@ from ..durable import KnownInput, require_finished
 from ..operations.attention.reference.rounding import DEVIATIONS
 from ..planner.protocols import Verified
 from ..scoring.ranges import Range
-from ..storage import Layout, LazyArray, Locking, TokenSource, dataset, describe_argument, split_reference
+from ..storage import DiskArray, Layout, LazyArray, Locking, TokenSource, dataset, describe_argument, split_reference
 from ..storage.arguments.changes import releasing_idle_files
 from ..storage.arguments.same_arrays import refuse_same_array
 from ..storage.grids.patches import Patches
 from ..system.errors import ArgumentError, StorageError
 from .api import StoredCall, opened_inputs, stored_call
-from .comparing.arrays import compare_arrays
+from .comparing.array_errors import ArrayErrors
+from .comparing.arrays import compare_arrays, tolerance_for
 from .comparing.first_array_report import FirstArrayReport
-from .comparing.output_differences import Differences, OutputComparison, OutputPair
+from .comparing.output_differences import OutputComparison
+from .comparing.output_pair import Differences, OutputPair
 from .comparing.tuples import compare_results, has_several_arrays, refuse_other_order
 from .files.computed_by import origin_lines
 from .files.grid_reports import with_grid
@@ -48,9 +50,25 @@ MIN_TOKENS = 512
 _FEW_TOKENS = 32
 
 
+class _Settings(NamedTuple):
+    """The arguments of ``compare_files`` that apply to two output files, and the ``origins`` of these."""
+
+    tolerance: Tolerance | float | None
+    seed: int
+    progress: bool | None
+    origins: tuple[str, ...]
+
+
+class _Compared(NamedTuple):
+    """The ``report`` on two output files, and the errors of their ``first`` arrays, if the same reading gave them."""
+
+    report: OutputComparison
+    first: ArrayErrors | None
+
+
 def compare_files(
     result: Any, reference: Any, *, tolerance: Tolerance | float | None = None, seed: int = 0,
-    layout: str | None = None, locking: Locking = None, follow_links: bool = False,
+    layout: str | None = None, locking: Locking = None, follow_links: bool = False, progress: bool | None = None,
 ) -> ErrorReport | OutputComparison:  # fmt: skip
     """Compare two output files, or arrays in files or in memory.
 
@@ -61,6 +79,7 @@ def compare_files(
     paths = {name: os.fspath(value) for name, value in given.items() if isinstance(value, (str, os.PathLike))}
     calls = {name: _call_in(path, locking) for name, path in paths.items()}
     origins = origin_lines(paths.values(), locking=locking)
+    settings = _Settings(tolerance, seed, progress, origins)
     for file in dict.fromkeys(split_reference(path)[0] for path in paths.values()):
         note_unfinished_replacement(file)
     result_call = calls.get("result")
@@ -70,7 +89,7 @@ def compare_files(
             given[name] = dataset(path, argument=name, layout=layout, locking=locking, follow_links=follow_links)
         except (ArgumentError, StorageError):  # not a single array: perhaps an output file
             if result_call is not None and reference_call is not None:
-                return _compare_calls(result_call, reference_call, tolerance, seed, origins)
+                return _compare_calls(result_call, reference_call, settings).report
             call = calls[name]
             if call is None:  # not an output file either
                 raise
@@ -83,22 +102,38 @@ def compare_files(
             )
             given[name] = arrays if len(arrays) > 1 else arrays[0]
     if result_call is None or reference_call is None or _operation_of(result_call) != _operation_of(reference_call):
-        return replace(compare_results(given["result"], given["reference"], tolerance), origins=origins)
-    comparison = _compare_calls(result_call, reference_call, tolerance, seed, origins)
+        return replace(compare_results(given["result"], given["reference"], tolerance, progress), origins=origins)
     if given["result"].shape != given["reference"].shape:  # their layouts differ
-        return comparison
-    lse = None
-    if result_call.reduction.kind == "attention":
-        lse = result_call.array("lse"), reference_call.array("lse")
-    return FirstArrayReport.of(compare_arrays(given["result"], given["reference"], tolerance, lse), comparison)
+        return _compare_calls(result_call, reference_call, settings).report
+    return _compare_first_arrays(result_call, reference_call, given["result"], given["reference"], settings)
+
+
+def _compare_first_arrays(
+    result: StoredCall, reference: StoredCall, array: DiskArray, other: DiskArray, settings: _Settings
+) -> FirstArrayReport:
+    """Compare two output files that open as their first ``array`` and an ``other`` one of the same shape."""
+    name = result.reduction.returns[0]
+    stored = result.rows(name)
+    other_stored = reference.rows(name)
+    layout = None
+    if isinstance(stored, DiskArray) and isinstance(other_stored, DiskArray):  # not the cells of a grid
+        is_alike = stored.layout == other_stored.layout and stored.shape == array.shape
+        layout = stored.layout if is_alike else None
+    comparison, errors = _compare_calls(result, reference, settings, layout)
+    if errors is not None:
+        first = errors.report(array.shape, tolerance_for(array, other, settings.tolerance))
+        return FirstArrayReport.of(first, comparison)
+    lse = (result.array("lse"), reference.array("lse")) if result.reduction.kind == "attention" else None
+    return FirstArrayReport.of(compare_arrays(array, other, settings.tolerance, lse, settings.progress), comparison)
 
 
 def _compare_calls(
-    result: StoredCall, reference: StoredCall, tolerance: Tolerance | float | None, seed: int, origins: tuple[str, ...]
-) -> OutputComparison:
-    """Return the report of ``_compare_outputs``, with the ``origins`` and the grid of the two files."""
-    report = replace(_compare_outputs(result, reference, tolerance, seed), origins=origins)
-    return with_grid(report, result.rows(report.differences[0].name))
+    result: StoredCall, reference: StoredCall, settings: _Settings, layout: Layout | None = None
+) -> _Compared:
+    """Return the result of ``_compare_outputs``, with the origins and the grid of the two files."""
+    report, first = _compare_outputs(result, reference, settings, layout)
+    report = replace(report, origins=settings.origins)
+    return _Compared(with_grid(report, result.rows(report.differences[0].name)), first)
 
 
 def _call_in(reference: str, locking: Locking) -> StoredCall | None:
@@ -113,9 +148,13 @@ def _call_in(reference: str, locking: Locking) -> StoredCall | None:
 
 
 def _compare_outputs(
-    result: StoredCall, reference: StoredCall, tolerance: Tolerance | float | None, seed: int
-) -> OutputComparison:
-    """Compare all rows of two output files. If they differ and no ``tolerance`` is given, float64 decides."""
+    result: StoredCall, reference: StoredCall, settings: _Settings, layout: Layout | None
+) -> _Compared:
+    """Compare all rows of two output files. If they differ and no tolerance is given, float64 decides.
+
+    With the ``layout`` of their first arrays, also compare these as arrays, if that needs no second reading.
+    """
+    tolerance, seed, progress, _ = settings
     operation = _operation_of(result)
     if _operation_of(reference) != operation:
         found = f"an output of {_operation_of(reference)}"
@@ -133,25 +172,28 @@ def _compare_outputs(
         refuse_other_order(arrays)
         stack.enter_context(releasing_idle_files(source for pair in pairs for source in (pair.got, pair.other)))
         max_tokens = _max_tokens(reference, pairs[0].other)
-        compared = [(pair, pair.differences(max_tokens=max_tokens)) for pair in pairs]
+        first = pairs[0].differences(max_tokens=max_tokens, stored=layout, progress=progress)
+        compared = [(pairs[0], first)]
+        compared += [(pair, pair.differences(max_tokens=max_tokens, progress=progress)) for pair in pairs[1:]]
         errors = tuple(differences.errors for _, differences in compared)
         report = OutputComparison(subject, errors, {}, ties=sum(differences.ties for _, differences in compared))
         has_differences = any(of_output.failed or of_output.undetermined for of_output in errors)
         if not has_differences or tolerance is not None:
-            return report
+            return _Compared(report, first.as_stored)
         # The reference of a key takes the statistics of its queries from the file, so those that differ need a check.
         for pair in _statistics_pairs(result, reference, pairs[0].arithmetic, stack):
-            compared.append((pair, pair.differences(max_tokens=max_tokens)))
+            compared.append((pair, pair.differences(max_tokens=max_tokens, progress=progress)))
         tokens = np.unique(np.concatenate([differences.tokens for _, differences in compared]))
         rows = with_rows(sampled(RANDOM_ROWS, seed), tokens)
         try:
             checks = _check_both(result, reference, rows, len(tokens), seed)
         except (ArgumentError, StorageError) as error:
-            return replace(report, note=f"Rounding may explain this, but the inputs cannot be checked: {error}")
+            note = f"Rounding may explain this, but the inputs cannot be checked: {error}"
+            return _Compared(replace(report, note=note), first.as_stored)
         unchecked = sum(_unchecked_rows(pair, differences, max_tokens, rows) for pair, differences in compared)
     noun = "cells" if isinstance(result.rows(pairs[0].name), Patches) else "rows"
     note = f"The {noun} that differ{' most' if unchecked else ''}, and a sample of the others, against float64:"
-    return replace(report, checks=checks, note=note, unchecked=unchecked)
+    return _Compared(replace(report, checks=checks, note=note, unchecked=unchecked), first.as_stored)
 
 
 def _operation_of(call: StoredCall) -> str:
@@ -237,7 +279,7 @@ def _unchecked_rows(pair: OutputPair, differences: Differences, max_tokens: int,
     """Count the differing rows of an output that are not among the ``checked`` ones."""
     if len(differences.tokens) < max_tokens:
         return 0
-    return pair.differing_rows(differences.errors, without=checked(pair.got.shape[2]))
+    return pair.differing_rows(differences, without=checked(pair.got.shape[2]))
 
 
 def _check_both(

@@ -20,7 +20,7 @@ from cqsa_arrays.storage.base.kept_files import MAX_ALIKE, keeps_files, stop_kee
 from cqsa_arrays.storage.h5 import slabs
 from cqsa_arrays.verification.api import Finder
 from cqsa_arrays.verification.comparing import arrays
-from cqsa_arrays.verification.comparing.output_differences import OutputPair
+from cqsa_arrays.verification.comparing.output_pair import OutputPair
 from cqsa_arrays.verification.sampling.checks import Computation
 
 TOKENS = 40

@@ -4,56 +4,73 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from ...operations.exact import finite, norms
 from ...scoring.ranges import Range
-from ...storage import describe_argument
+from ...storage import DiskArray, describe_argument
 from ...storage.base.kept_files import keeping_only
 from ...storage.parts.sources import MAX_OPEN
 from ..reading.block_reading import BlockReader, block_reader, read_block
 from ..reading.comparable import check_shape, is_integer
-from ..reports.coverage import count_shared_nans, coverage_of
-from ..reports.differences import argmax, differences, ratio
-from ..reports.empty_rows import zeroed_where_empty
-from ..reports.error_report import ElementError, ErrorReport, Index, RowError
-from ..reports.tolerance import Tolerance, row_scale, tolerance_of
+from ..reports.error_report import ErrorReport, Index
+from ..reports.tolerance import Tolerance, tolerance_of
+from . import block_stream
+from .array_errors import ArrayErrors, added, shifted
+from .row_differences import row_differences
+from .worst_row import relative_errors
 
-# Number of float64 elements of a block: 8 MiB each for the result, the reference and a few temporaries.
-_BLOCK_ELEMENTS = 1 << 20
 # The default for integers. It is recognized by identity, and then the stored elements are compared.
 _EQUAL = Tolerance(0.0)
 
 
+class _Block(NamedTuple):
+    """Elements of both arrays, with all their axes, from the index ``corner`` on. ``has_no_weight`` marks rows."""
+
+    corner: Index
+    got: np.ndarray
+    expected: np.ndarray
+    has_no_weight: np.ndarray | None
+
+
 def compare_arrays(
-    out: Any, reference: Any, tolerance: Tolerance | float | None, lse: tuple[Any, Any] | None = None
-) -> ErrorReport:
+    out: Any, reference: Any, tolerance: Tolerance | float | None, lse: tuple[Any, Any] | None = None,
+    progress: bool | None = None,
+) -> ErrorReport:  # fmt: skip
     """Return the errors of two ``comparable`` arrays. Without a ``tolerance``, that of the type of ``out`` applies.
 
     ``lse`` are their log-sum-exps, which tell the rows without weight. They count only with one number for each row.
     """
-    if tolerance is None:
-        tolerance = _EQUAL if is_integer(out) and is_integer(reference) else tolerance_of(out.dtype)
-    elif not isinstance(tolerance, Tolerance):
-        tolerance = Tolerance(float(tolerance))
+    tolerance = tolerance_for(out, reference, tolerance)
     check_shape("out", out.shape, reference.shape)
     shape = tuple(reference.shape)
     if lse is not None and any(tuple(array.shape) != shape[:-1] for array in lse):
         lse = None
     # A block is one index of the leading axes, and a range of the next. Only rows longer than a block are split.
-    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
-    length = _BLOCK_ELEMENTS // math.prod(shape[axis + 1 :])
-    blocks = product(np.ndindex(shape[:axis]), Range(0, shape[axis]).split(length))
+    axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= block_stream.BLOCK_ELEMENTS)
+    length = block_stream.BLOCK_ELEMENTS // math.prod(shape[axis + 1 :])
+    places = product(np.ndindex(shape[:axis]), Range(0, shape[axis]).split(length))
     block = (*[1] * axis, length, *shape[axis + 1 :])
     with (
         keeping_only(_opened_for_slices(out) + _opened_for_slices(reference)),
         block_reader(out, block, "out") as read_out,
         block_reader(reference, block, "reference") as read_reference,
     ):
-        return _compare_blocks(read_out, read_reference, blocks, shape, tolerance, lse)
+        blocks = (_read_block(read_out, read_reference, lse, leading, part) for leading, part in places)
+        element_bytes = _bytes_in_flight(out) + _bytes_in_flight(reference)
+        thread_bytes = math.prod(block[:-1]) * (block[-1] * element_bytes + block_stream.ROW_BYTES)
+        return _compare_blocks(blocks, shape, tolerance, thread_bytes, progress)
+
+
+def tolerance_for(out: Any, reference: Any, tolerance: Tolerance | float | None) -> Tolerance:
+    """Return the tolerance for two ``comparable`` arrays, from what the caller has given."""
+    if tolerance is None:
+        return _EQUAL if is_integer(out) and is_integer(reference) else tolerance_of(out.dtype)
+    return tolerance if isinstance(tolerance, Tolerance) else Tolerance(float(tolerance))
 
 
 def _opened_for_slices(array: Any) -> list[str]:
@@ -64,53 +81,62 @@ def _opened_for_slices(array: Any) -> list[str]:
     return [file.path for file in stored.files]
 
 
+def _bytes_in_flight(array: Any) -> int:
+    """Return the memory that a thread takes for each element of a block: none for a view, or else two copies."""
+    if isinstance(array, DiskArray):
+        is_view = array.stored.offset is not None and array.stored.encoding is None and not array.stored.fortran
+    else:
+        is_view = isinstance(array, np.ndarray) and array.flags.c_contiguous
+    return 0 if is_view else 2 * array.dtype.itemsize
+
+
+def _read_block(
+    read_out: BlockReader, read_reference: BlockReader, lse: tuple[Any, Any] | None, leading: Index, part: Range
+) -> _Block:
+    """Read a block in the caller's thread, as some libraries require. Of memory and of maps, it is only a view."""
+    new_axes = (np.newaxis,) * len(leading)
+    got = read_out(leading, part)[new_axes]
+    expected = read_reference(leading, part)[new_axes]
+    has_no_weight = None
+    if lse is not None:
+        key = (*leading, part.slice)[: got.ndim - 1]
+        has_no_weight = (read_block(lse[0], key, "out") == -np.inf) & (read_block(lse[1], key, "reference") == -np.inf)
+    corner = (*leading, part.start, *[0] * (got.ndim - len(leading) - 1))
+    return _Block(corner, got, expected, has_no_weight)
+
+
 def _compare_blocks(
-    read_out: BlockReader, read_reference: BlockReader, blocks: Iterator[tuple[Index, Range]], shape: Index,
-    tolerance: Tolerance, lse: tuple[Any, Any] | None,
-) -> ErrorReport:  # fmt: skip
-    """Sum up the errors block by block, and keep the worst row and the worst element."""
-    error_norm = 0.0
-    reference_norm = 0.0
-    nans = shared_nans = infs = mismatches = 0
-    worst_row = RowError((), -1.0)  # any real error is larger
-    worst_element = ElementError((), -1.0, 0.0, 0.0)
-    for leading, part in blocks:  # an index of the first axes, and a range of the next one
-        stored = read_out(leading, part)
-        stored_reference = read_reference(leading, part)
-        with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
-            got = stored.astype(np.float64, copy=False)
-            expected = stored_reference.astype(np.float64, copy=False)
-        nans += int(np.isnan(got).sum())
-        if lse is not None and (np.isnan(got).any() or np.isnan(expected).any()):
-            key = (*leading, part.slice)[: len(shape) - 1]
-            lse_blocks = np.array([read_block(array, key, "lse") for array in lse], np.float64)
-            got, expected = zeroed_where_empty(got, expected, (lse_blocks == -np.inf).all(axis=0))
-        difference, mismatch = differences(got, expected)
-        if tolerance is _EQUAL:  # float64 does not hold all integers
-            mismatch = stored != stored_reference
+    blocks: Iterator[_Block], shape: Index, tolerance: Tolerance, thread_bytes: int, progress: bool | None
+) -> ErrorReport:
+    total: ArrayErrors | None = None
 
-        errors = norms(difference)  # one norm for each row, taken along the last axis
-        sizes = norms(finite(expected))
-        error_norm = math.hypot(error_norm, float(norms(errors.ravel())))
-        reference_norm = math.hypot(reference_norm, float(norms(sizes.ravel())))
-        shared_nans += count_shared_nans(got, expected)
-        infs += int(np.isinf(got).sum())
-        mismatches += int(mismatch.sum())
+    def compare(block: _Block) -> ArrayErrors:
+        return _errors_of(block, compiled=block_stream.is_large(shape), must_be_equal=tolerance is _EQUAL)
 
-        with np.errstate(over="ignore"):  # an overflow is an infinite error
-            errors = errors / row_scale(sizes)  # now relative
-        row = argmax(errors)
-        if errors[row] > worst_row.error:
-            index = (*leading, part.start + row[0], *row[1:]) if row else leading  # a block may be a single row
-            short_row_extra = tolerance.row_of(shape[-1]) - tolerance.row
-            worst_row = RowError(index, float(errors[row]), short_row_extra)
-        element = argmax(difference)
-        if difference[element] > worst_element.error:
-            index = (*leading, part.start + element[0], *element[1:])
-            worst_element = ElementError(
-                index, float(difference[element]), float(got[element]), float(expected[element])
-            )
-    frobenius = ratio(error_norm, reference_norm)
-    rows = math.prod(shape[:-1])
-    coverage = coverage_of(rows, math.prod(shape), shared_nans)
-    return ErrorReport(frobenius, worst_row, worst_element, nans, infs, mismatches, rows, tolerance, coverage=coverage)
+    def take(errors: ArrayErrors) -> int:
+        nonlocal total
+        total = added(total, errors)
+        return errors.elements
+
+    block_stream.stream_blocks(blocks, compare, take, shape=shape, thread_bytes=thread_bytes, progress=progress)
+    assert total is not None
+    return total.report(shape, tolerance)
+
+
+def _errors_of(block: _Block, *, compiled: bool, must_be_equal: bool) -> ArrayErrors:
+    dim = block.got.shape[-1]
+    got = np.atleast_2d(block.got)  # ``shifted`` drops this axis again
+    expected = np.atleast_2d(block.expected)
+    has_no_weight = None if block.has_no_weight is None else lambda: np.asarray(block.has_no_weight)
+    rows = row_differences(got, expected, compiled=compiled, has_no_weight=has_no_weight)
+    if must_be_equal:  # float64 does not hold all integers
+        rows.counts["mismatches"] = int(np.count_nonzero(got != expected))
+
+    def read_rows(index: tuple[np.ndarray, ...]) -> tuple[np.ndarray, np.ndarray]:
+        if len(index[0]) > 1:
+            return got[index], expected[index]
+        row = (*(axis.item() for axis in index), np.newaxis)  # a view: one row may be a whole block
+        return got[row], expected[row]
+
+    errors = ArrayErrors.of_rows(rows, dim, relative_errors(rows, dim, read_rows).worst)
+    return replace(errors, worst_element=rows.worst_element(read_rows)).placed(partial(shifted, block.corner))

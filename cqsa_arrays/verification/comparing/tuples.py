@@ -69,14 +69,16 @@ def has_several_arrays(result: Any, argument: str) -> bool:
 
 
 @watching_recomputation()  # so that each Dask array is examined once, and not for each block
-def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport:
+def compare_results(
+    out: Any, reference: Any, tolerance: Tolerance | float | None, progress: bool | None = None
+) -> ErrorReport:
     """Compare two arrays, or two results of several arrays, by position. Raises ArgumentError."""
     if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):
-        return compare_tuples(out, reference, tolerance)
+        return compare_tuples(out, reference, tolerance, progress)
     got = comparable(out, "out")
     expected = comparable(reference, "reference")
     refuse_other_order([(out, reference)])
-    report = compare_arrays(got, expected, tolerance)
+    report = compare_arrays(got, expected, tolerance, progress=progress)
     refuse_same_array([(out, reference)])
     return report
 
@@ -87,7 +89,7 @@ def refuse_other_order(pairs: Iterable[tuple[Any, Any]]) -> None:
         check_axes(axes_of(out), axes_of(reference), "out", "reference")
 
 
-def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None) -> TupleReport:
+def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None, progress: bool | None) -> TupleReport:
     """Compare each array of ``out`` with that of ``reference``. Integers must be equal, whatever the ``tolerance``."""
     got = _arrays_of(out, "out", reference)
     expected = _arrays_of(reference, "reference", out)
@@ -103,13 +105,13 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
     for array, expected_array in zip(got, expected, strict=True):
         if not is_integer(array):
             lse = (got[1], expected[1]) if len(got) == 2 and not reports else None  # as in an output of attention
-            reports.append(compare_arrays(array, expected_array, tolerance, lse))
+            reports.append(compare_arrays(array, expected_array, tolerance, lse, progress))
         elif _is_top_k(got) and _is_top_k(expected):
             indices = _IndicesUpToTies(got, expected, reports[0].tolerance.row)
-            report = compare_arrays(indices, expected_array, None)
+            report = compare_arrays(indices, expected_array, None, progress=progress)
             reports.append(replace(report, undetermined=indices.undetermined_rows))
         else:
-            reports.append(compare_arrays(array, expected_array, None))
+            reports.append(compare_arrays(array, expected_array, None, progress=progress))
     if are_sequences:
         if all(report.passed for report in reports):  # a failure of one array holds, even if another is shared
             refuse_same_array(zip(out, reference, strict=True))

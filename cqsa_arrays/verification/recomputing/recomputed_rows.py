@@ -23,7 +23,8 @@ from ...scoring.ranges import Range
 from ...storage import Layout, LazyArray, TokenSource, describe_argument
 from ...storage.libraries.key_vectors import KeyVectors, has_key_pieces
 from ...storage.sources.inputs import PAIRS
-from ..comparing.output_differences import OutputComparison, OutputPair
+from ..comparing.output_differences import OutputComparison
+from ..comparing.output_pair import OutputPair
 from ..reading.gaps import Gaps
 from ..reading.sources import Patch, patched
 from ..reports.coverage import out_of

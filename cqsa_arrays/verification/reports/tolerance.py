@@ -273,13 +273,25 @@ def before_overflow(got: np.ndarray, expected: np.ndarray, errors: Any, dtype: A
     return np.where(is_explained, np.copysign(np.maximum(np.abs(expected), largest), got), got)
 
 
-def row_scale(sizes: np.ndarray) -> np.ndarray:
+def median_size(sizes: np.ndarray) -> np.ndarray:
+    """Return the median of the nonzero ``sizes`` along the last axis, which keeps the length 1. It is 0 if all are."""
+    sizes = np.atleast_1d(sizes)
+    length = sizes.shape[-1]
+    zeros = (sizes == 0).sum(axis=-1, keepdims=True) if sizes.min() == 0 else np.zeros((1,) * sizes.ndim, int)
+    middle = np.minimum((zeros + length) // 2, length - 1)
+    is_one_place = middle.min() == middle.max()
+    ordered = np.partition(sizes, middle.min(), axis=-1) if is_one_place else np.sort(sizes, axis=-1)
+    return np.take_along_axis(ordered, middle, axis=-1)
+
+
+def row_scale(sizes: np.ndarray, medians: np.ndarray | None = None) -> np.ndarray:
     """Return the norm to which each row's error is relative: the row's own, or the median of its nonzero neighbours.
 
-    The larger of the two is taken, and 1 if all are 0.
+    The larger of the two is taken, and 1 if all are 0. ``medians`` is their ``median_size``, if that is known.
     """
-    ordered = np.sort(np.atleast_1d(sizes), axis=-1)
-    zeros = (ordered == 0).sum(axis=-1, keepdims=True)
-    middle = np.minimum((zeros + ordered.shape[-1]) // 2, ordered.shape[-1] - 1)
-    scale = np.maximum(sizes, np.take_along_axis(ordered, middle, axis=-1)).reshape(sizes.shape)
+    if medians is None:
+        medians = median_size(sizes)
+    scale = np.maximum(sizes, medians).reshape(sizes.shape)
+    if medians.min() > 0 and scale.max() < np.inf:
+        return scale
     return np.where((scale == 0) | np.isinf(scale), 1.0, scale)

@@ -338,7 +338,7 @@ def test_a_shuffle_by_tasks_keeps_its_order(tables):
 
 
 def test_a_comparison_tries_seeded_draws_only_once(monkeypatch, samples):
-    monkeypatch.setattr("cqsa_arrays.verification.comparing.arrays._BLOCK_ELEMENTS", 40)
+    monkeypatch.setattr("cqsa_arrays.verification.comparing.block_stream.BLOCK_ELEMENTS", 40)
     array = lazy().map_blocks(lambda block: block + 0 * np.random.default_rng(0).random(), dtype=X.dtype)
     assert cqsa.compare(array, X).passed
     assert len(samples) == 1

@@ -22,7 +22,7 @@ from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import describe_argument, sampled_hash
 from cqsa_arrays.storage.arguments import changes
-from cqsa_arrays.verification.comparing import arrays
+from cqsa_arrays.verification.comparing import block_stream
 
 ROWS = normal((24_000, 16))
 BATCHES = normal((16, 4, 256, 32))
@@ -198,7 +198,7 @@ def test_a_writable_array_is_sampled_once_before_a_call_and_once_after(monkeypat
 @pytest.mark.parametrize("x", [ROWS, BATCHES], ids=["rows", "batches"])
 @pytest.mark.parametrize("write", [by_dask, open_in_zarr, open_in_dask])
 def test_compare_decodes_each_chunk_once(write, x, decodes, monkeypatch):
-    monkeypatch.setattr(arrays, "_BLOCK_ELEMENTS", 10_000)
+    monkeypatch.setattr(block_stream, "BLOCK_ELEMENTS", 10_000)
     stored = write(x)
     reference = x.copy()
     reference.flat[-100] += 1
@@ -208,7 +208,7 @@ def test_compare_decodes_each_chunk_once(write, x, decodes, monkeypatch):
 
 
 def test_compare_decodes_chunks_of_integers_once(decodes, monkeypatch):
-    monkeypatch.setattr(arrays, "_BLOCK_ELEMENTS", 10_000)
+    monkeypatch.setattr(block_stream, "BLOCK_ELEMENTS", 10_000)
     x = (100 * ROWS).astype("i2")
     stored = by_dask(x)
     decodes.clear()
@@ -217,7 +217,7 @@ def test_compare_decodes_chunks_of_integers_once(decodes, monkeypatch):
 
 
 def test_compare_keeps_the_digits_of_chunks_that_are_wider_than_the_first(monkeypatch):
-    monkeypatch.setattr(arrays, "_BLOCK_ELEMENTS", 10_000)
+    monkeypatch.setattr(block_stream, "BLOCK_ELEMENTS", 10_000)
     x = normal((40_000, 16), "f8")
     x[:20_000] = x[:20_000].astype("f4")
 

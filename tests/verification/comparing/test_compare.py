@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from support.effort import examples
 
 import cqsa_arrays as cqsa
-import cqsa_arrays.verification.comparing.arrays as compare_module
 from cqsa_arrays.operations.attention.reference.range_errors import RangeErrors
 from cqsa_arrays.operations.attention.reference.rows import ReferenceRows, Rounding
 from cqsa_arrays.system.errors import ArgumentError
+from cqsa_arrays.verification.comparing import block_stream
 from cqsa_arrays.verification.comparison import compare
 from cqsa_arrays.verification.reports.error_report import RowError
 from cqsa_arrays.verification.reports.tolerance import TOLERANCES, Tolerance
@@ -35,7 +35,7 @@ def warnings_are_errors():
 
 @pytest.fixture(params=[1 << 20, 60, 3], ids=["one block", "blocks", "pieces of rows"])
 def block_elements(request, monkeypatch):
-    monkeypatch.setattr(compare_module, "_BLOCK_ELEMENTS", request.param)
+    monkeypatch.setattr(block_stream, "BLOCK_ELEMENTS", request.param)
 
 
 def random_array(shape=(2, 3, 50, 8), seed=0):
@@ -209,7 +209,7 @@ def test_a_report_passes_only_if_every_element_is_close_or_alike(data):
 
 
 def test_hdf5_memory_maps_and_device_arrays_are_read_in_blocks(tmp_path, monkeypatch):
-    monkeypatch.setattr(compare_module, "_BLOCK_ELEMENTS", 100)
+    monkeypatch.setattr(block_stream, "BLOCK_ELEMENTS", 100)
     reference = random_array()
     out = reference.astype(np.float32)
 
