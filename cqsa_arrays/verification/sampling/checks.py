@@ -30,7 +30,9 @@ from ...scoring.attention import Attention
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance
 from ...storage import DiskArray, TokenSource
+from ...storage.base.dtypes import SUPPORTED
 from ...storage.grids.patches import Patches
+from ...storage.reading.contiguous import ContiguousSource
 from ...storage.sources.converted import RepeatedHeads
 from ...system.blas import without_blas_threads
 from ..reading.gaps import Gaps
@@ -291,7 +293,9 @@ def rows_of(source: TokenSource | SavedRows, rows: np.ndarray, group: Group | No
         batch, heads = group.batch, group.query_heads
     else:
         batch, heads = Range(0, source.shape[0]), Range(0, source.shape[1])
-    values = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
+    # Converting each of many scattered reads would take longer than the read.
+    dtype = source.dtype if isinstance(source, ContiguousSource) and source.dtype in SUPPORTED.values() else np.float64
+    values = np.empty((len(batch), len(heads), len(rows), source.shape[3]), dtype)
     done = 0
     for span, places in spans_of(rows, source, len(batch) * len(heads)):
         if isinstance(places, slice):
@@ -299,8 +303,9 @@ def rows_of(source: TokenSource | SavedRows, rows: np.ndarray, group: Group | No
             read_exactly(source, batch, heads, span, values[:, :, done : done + count])
         else:
             count = len(places)
-            block = np.empty((len(batch), len(heads), len(span), source.shape[3]))
+            block = np.empty((len(batch), len(heads), len(span), source.shape[3]), dtype)
             read_exactly(source, batch, heads, span, block)
             values[:, :, done : done + count] = block[:, :, places]
         done += count
-    return values
+    with np.errstate(invalid="ignore"):  # signaling NaN
+        return values.astype(np.float64, copy=False)

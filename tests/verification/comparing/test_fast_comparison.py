@@ -204,12 +204,13 @@ def test_each_file_is_read_once_although_all_rows_differ(suffix, layout, monkeyp
     edit_in_place(paths[0], "out", lambda out: out * 1.05)
     monkeypatch.setattr(two_outputs, "MAX_ELEMENTS", 1)
     monkeypatch.setattr(two_outputs, "compare_arrays", None)
+    monkeypatch.setattr(two_outputs, "_check_both", lambda *_: {})  # the reference reads its own rows
     sizes = []
     read_into = RawFile.read_into
     monkeypatch.setattr(RawFile, "read_into", lambda file, to, *at: sizes.append(to.nbytes) or read_into(file, to, *at))
     report = cqsa.compare(*paths)
     assert getattr(report, "comparison", report).unchecked > 150_000
-    assert 1 <= sum(sizes) / (2 * 4 * 160_000 * 9) < 1.2  # the reference reads some rows, and samples of the inputs
+    assert 1 <= sum(sizes) / (2 * 4 * 160_000 * 9) < 1.01
 
 
 @pytest.mark.slow
