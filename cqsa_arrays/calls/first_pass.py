@@ -8,17 +8,17 @@ from ..planner import Budget
 from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Scored
 from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
-from ..skipping.decay import DistanceRounding
+from ..skipping.bounds.decay import DistanceRounding
+from ..skipping.bounds.token_tables import TokenTables
 from ..skipping.first_pass import FirstPass, pass_pairs, require_bounds
-from ..skipping.points import PointPass
-from ..skipping.reading import Side
+from ..skipping.inputs.reading import Side
+from ..skipping.inputs.scratch import has_folder
+from ..skipping.inputs.visibility import Visibility
+from ..skipping.point_pass import PointPass
 from ..skipping.sample import neighbour_square
-from ..skipping.scratch import has_folder
-from ..skipping.segment_finder import SegmentFinder
-from ..skipping.token_tables import TokenTables
+from ..skipping.segments.finder import SegmentFinder
 from ..skipping.verdict import Relevance
-from ..skipping.visibility import Visibility
-from ..skipping.window import WindowPass
+from ..skipping.window_pass import WindowPass
 from ..storage import TokenSource
 from ..storage.sources.inputs import PAIRS
 from . import arguments

@@ -16,7 +16,7 @@ from ..planner.protocols import OnGpu, StateOutputs
 from ..planner.whole_plan import HasWholeKernel
 from ..scoring.masking.condition import windows_in
 from ..skipping.errors import NoSkipping
-from ..skipping.points import PointPass
+from ..skipping.point_pass import PointPass
 from ..storage import is_on_gpu
 from ..system import devices
 from ..system.devices import Gpu

@@ -20,7 +20,7 @@ from ..planner import MASKS, Plan
 from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..scoring.scores.bias import BiasSum, DistanceBias
-from ..skipping.values import Values
+from ..skipping.inputs.value_ranges import Values
 from ..storage import (
     Argument,
     HostSource,

@@ -23,9 +23,10 @@ from ..planner.protocols import Scored
 from ..skipping.earlier_verdicts import pass_for
 from ..skipping.errors import NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance
-from ..skipping.points import PointPass
-from ..skipping.scratch import ScratchFile
-from ..skipping.verdict import SORTED, Verdict
+from ..skipping.inputs.scratch import ScratchFile
+from ..skipping.point_pass import PointPass
+from ..skipping.search.search_settings import SORTED
+from ..skipping.verdict import Verdict
 from ..storage import Check, never_stop
 from ..storage.sources.disk_allowance import warn_if_in_ram
 from ..storage.writing.partfile import is_taken

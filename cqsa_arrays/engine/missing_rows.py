@@ -10,7 +10,7 @@ import numpy as np
 
 from ..planner import Problem
 from ..scoring.ranges import Range
-from ..skipping.arrays import Array
+from ..skipping.inputs.file_arrays import Array
 from ..storage.grids.missing import UNPACKED_CELLS, MissingCells
 from ..storage.grids.source import PatchSource, patches_in
 from ..storage.sources.inputs import Inputs

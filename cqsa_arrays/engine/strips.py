@@ -1,4 +1,4 @@
-"""Computes sorted points strip by strip. Each strip reads the keys that it needs; see ``skipping/strips.py``."""
+"""Computes sorted points strip by strip. Each reads the keys that it needs; see ``skipping/search/strips.py``."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from ..planner.kernel import HostKernel, InputBlock, Part
 from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
-from ..skipping.arrays import FileArray
-from ..skipping.reading import each_block
-from ..skipping.strips import Strip, Strips
+from ..skipping.inputs.file_arrays import FileArray
+from ..skipping.inputs.reading import each_block
+from ..skipping.search.strips import Strip, Strips
 from ..storage import copy_elements
 from ..storage.sources.inputs import MASKS, PAIRS
 from ..system.maps import allocate

@@ -19,8 +19,8 @@ from ..scoring.masking.grid import GridWindow
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
-from ..skipping.order import Order
-from ..skipping.strips import Strips
+from ..skipping.search.strips import Strips
+from ..skipping.sort.restoring import Order
 from ..skipping.verdict import Verdict
 from ..storage.sources.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache

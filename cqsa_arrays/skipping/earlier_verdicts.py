@@ -26,18 +26,18 @@ from ..scoring.scores.bias import DistanceBias
 from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
-from .boxes import Level, Tree, boxes_of
-from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .first_pass import FirstPass
-from .near_keys import Settings, was_sorted_by_segments
-from .near_masks import near_mask
-from .points import PointPass
-from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
-from .sorted_copies import Copier
-from .spatial_order import sort_in_space
+from .inputs.reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
+from .point_pass import PointPass
+from .search.boxes import Level, Tree, boxes_of
+from .search.near_masks import near_mask
+from .search.search_settings import Settings, was_sorted_by_segments
+from .sort.clouds import ORDINARY, Cloud, SortedCloud, Tokens
+from .sort.sorted_copies import Copier
+from .sort.spatial_order import sort_in_space
 from .verdict import WINDOW, Verdict
-from .window import WindowPass, blocks_of
 from .window_masks import UNBOUNDED
+from .window_pass import WindowPass, blocks_of
 
 # The values in version 1. They must not follow the constants of the same names in other modules.
 PROBES = 3

@@ -17,13 +17,13 @@ from ..scoring.scores.score import Distance, DotProduct, Score
 from ..system.caches import lazy_attribute
 from ..system.units import format_bytes
 from ..system.workers import raise_if_dropped
-from .boxes import MAX_NODES
 from .errors import NoRoomToSkip, NoSkipping
-from .reading import Head, Resources, Side
-from .segment_finder import SegmentFinder
-from .values import Values
+from .inputs.reading import Head, Resources, Side
+from .inputs.value_ranges import Values
+from .inputs.visibility import Visibility, single_pairs
+from .search.boxes import MAX_NODES
+from .segments.finder import SegmentFinder
 from .verdict import FIRST_STORED_VERSION, VERSION, Relevance, Verdict
-from .visibility import Visibility, single_pairs
 
 # A first pass is sure to take less time than this many pairs for each token that it reads, by the type of the score.
 MIN_TOKEN_PAIRS: Mapping[type[Score], int] = {Distance: 6000, DotProduct: 250}

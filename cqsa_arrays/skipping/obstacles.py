@@ -9,12 +9,12 @@ import numpy as np
 from ..scoring.ranges import Range
 from .errors import NoRoomToSkip, NoSkipping
 from .first_pass import SAMPLE_POINTS, FirstPass
-from .points import PointPass
-from .reading import Side, read_block
-from .runs import run_count
-from .values import Values
+from .inputs.reading import Side, read_block
+from .inputs.value_ranges import Values
+from .point_pass import PointPass
+from .search.key_runs import run_count
 from .verdict import Verdict
-from .window import WindowPass
+from .window_pass import WindowPass
 
 # The values are a cause if they widen the gap by this factor.
 MIN_GAP_RATIO = 1.25

@@ -16,15 +16,15 @@ from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource
 from ..system.arithmetic import ceil_div
-from .arrays import Vector
-from .decay import DistanceRounding, decay_of
+from .bounds.decay import DistanceRounding, decay_of
 from .first_pass import SAMPLE_POINTS
-from .pieces import each_advancing
-from .reading import MIN_SLICE_BYTES, Head, Resources, Side, identity, key_head_of, read_block
-from .segments import Segments
-from .spatial_order import CELL
-from .tiers import MAX_DIM
-from .visibility import Visibility
+from .inputs.file_arrays import Vector
+from .inputs.mask_pieces import each_advancing
+from .inputs.reading import MIN_SLICE_BYTES, Head, Resources, Side, identity, key_head_of, read_block
+from .inputs.visibility import Visibility
+from .segments.token_segments import Segments
+from .sort.spatial_order import CELL
+from .sort.tiers import MAX_DIM
 
 # This many queries are compared with all keys. They are few, because a call pays for them even if it stays dense.
 SCANNED_QUERIES = 8

@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
-from .findings import Findings
-from .order import Order
+from .search.findings_file import Findings
+from .search.search_settings import SORTED
+from .sort.restoring import Order
 
-WINDOW, STORED, SORTED = "window", "stored", "sorted"
+WINDOW = "window"
 # Raise this whenever the same parameters give another mask, because unfinished jobs must keep their masks.
 VERSION = 4
 # From this version on, a job stores all that its mask is made of: its windows, or the findings of its search.

@@ -1,4 +1,4 @@
-"""Narrows the intervals of a mask to a window around each row, from the reaches that ``window.py`` has proved."""
+"""Narrows the intervals of a mask to a window around each row, with the reaches from ``window_pass.py``."""
 
 from __future__ import annotations
 

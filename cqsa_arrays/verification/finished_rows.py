@@ -17,7 +17,7 @@ from ..calls.skipping import skipping
 from ..durable import JobFolder, SavedLane, stored_request
 from ..durable.records.call_record import unfinished_passes
 from ..engine import Inputs
-from ..skipping.arrays import Array
+from ..skipping.inputs.file_arrays import Array
 from ..storage import TokenSource, dataset_in
 from ..storage.base.output_names import PASSES_SUFFIX
 from ..system.errors import ArgumentError

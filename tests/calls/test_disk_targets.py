@@ -18,7 +18,7 @@ from support.peak import added_by
 from support.systems import needs_linux
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping.order import Order
+from cqsa_arrays.skipping.sort.restoring import Order
 from cqsa_arrays.storage.writing import target_sink
 from cqsa_arrays.storage.writing.targets import Hdf5Target, NetcdfTarget
 

@@ -9,7 +9,9 @@ from support.cases.gpu_cases import sized
 from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, radius_score, skipped, verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import near_keys, search_room, sorting, window
+from cqsa_arrays.skipping import window_pass
+from cqsa_arrays.skipping.search import search_room, search_settings
+from cqsa_arrays.skipping.sort import residency
 
 TOKENS = sized(20_000, 500)
 X = cloud("uniform", np.random.default_rng(0), TOKENS, 2) * np.float32([1, 0.05])
@@ -68,8 +70,8 @@ CALLS = {
 def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: F811
     import cupy
 
-    monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
-    monkeypatch.setattr(window, "MIN_BLOCK_TOKENS", sized(window.MIN_BLOCK_TOKENS, 50))
+    monkeypatch.setattr(search_settings, "GPU_LEAF", sized(search_settings.GPU_LEAF, 96))
+    monkeypatch.setattr(window_pass, "MIN_BLOCK_TOKENS", sized(window_pass.MIN_BLOCK_TOKENS, 50))
     function, arrays, keywords, method, passes = CALLS[name]
     results = function(*map(cupy.asarray, arrays), **keywords)
     assert skipped(verdicts, method, passes)
@@ -80,7 +82,7 @@ def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: 
 
 @pytest.mark.parametrize("name", ["regression", "smooth radii", "neighbours", "alibi, column sums"])
 def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypatch, tmp_path, name):  # noqa: F811
-    monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
+    monkeypatch.setattr(search_settings, "GPU_LEAF", sized(search_settings.GPU_LEAF, 96))
     monkeypatch.chdir(tmp_path)
     function, arrays, keywords, method, passes = CALLS[name]
     with h5py.File("x.h5", "w") as file:
@@ -128,7 +130,7 @@ def test_a_kernel_matrix_multiplies_on_the_gpu(gpu, verdicts, bandwidth, skip, d
 def test_a_kernel_matrix_with_radii_multiplies_on_the_gpu(gpu, verdicts, monkeypatch):  # noqa: F811
     import cupy
 
-    monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
+    monkeypatch.setattr(search_settings, "GPU_LEAF", sized(search_settings.GPU_LEAF, 96))
     v = np.random.default_rng(1).uniform(1, 2, TOKENS).astype("f")
     matrix = cqsa.kernel_matrix(cupy.asarray(X), **ADAPTIVE)
     assert skipped(verdicts, "sorted")
@@ -140,7 +142,7 @@ def test_a_kernel_matrix_with_radii_multiplies_on_the_gpu(gpu, verdicts, monkeyp
 @pytest.mark.mock_ci
 def test_a_job_of_strips_continues_on_a_gpu_and_back(gpu, verdicts, monkeypatch, tmp_path):  # noqa: F811
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sorting.Sorting, "spills_points", property(lambda self: self.may_spill))
+    monkeypatch.setattr(residency.Sorting, "spills_points", property(lambda self: self.may_spill))
     monkeypatch.setattr(search_room, "strip_rows", lambda *_: 48)
     np.save("x.npy", X)
     briefly = cqsa.Options(durable=True, lanes=4, max_time=1e-9)

@@ -9,6 +9,8 @@ from graphlib import TopologicalSorter
 from importlib.util import resolve_name
 from pathlib import Path
 
+import pytest
+
 import cqsa_arrays
 
 ROOT = Path(cqsa_arrays.__file__).parent
@@ -117,17 +119,27 @@ def test_no_modules_import_each_other() -> None:
     TopologicalSorter(graph).prepare()  # raises CycleError, which lists the modules of a cycle
 
 
-def test_the_folders_of_storage_are_layers_in_the_order_of_the_map() -> None:
-    from_the_top = ["", *(folder[1] for folder in mapped_folders() if folder[0] == "storage" and folder[1:])]
+@pytest.mark.parametrize(
+    ("package", "known_pair"),
+    [
+        ("storage", ("storage.h5.chunked", "storage.base.dtypes")),
+        ("skipping", ("skipping.search.boxes", "skipping.sort.clouds")),
+    ],
+    ids=["storage", "skipping"],
+)
+def test_subfolders_are_layers_in_the_order_of_the_map(package: str, known_pair: tuple[str, str]) -> None:
+    from_the_top = ["", *(folder[1] for folder in mapped_folders() if folder[0] == package and folder[1:])]
     depths = {}
     graph = import_graph()
     for module in graph:
         top, *folders, _ = ["", module] if "." not in module else module.split(".")
-        if top == "storage":
+        if top == package:
             depths[module] = from_the_top.index("".join(folders))
+    if package == "skipping":
+        depths["skipping.errors"] = len(from_the_top)  # every layer may raise them
     pairs = [(module, imported) for module in depths for imported in graph[module] if imported in depths]
     assert [(module, imported) for module, imported in pairs if depths[imported] < depths[module]] == []
-    assert ("storage.h5.chunked", "storage.base.dtypes") in pairs  # it looks at something
+    assert known_pair in pairs  # it looks at something
 
 
 def test_forward_references_are_only_for_checkers() -> None:

@@ -12,7 +12,7 @@ from support.cases.skipping_cases import verdicts  # noqa: F401
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import JobFolder, require_job
 from cqsa_arrays.durable.records import near_key_files
-from cqsa_arrays.skipping import search
+from cqsa_arrays.skipping.search import head_search
 from cqsa_arrays.skipping.verdict import VERSION
 from cqsa_arrays.verification.partial import verify_partial
 
@@ -51,7 +51,7 @@ def test_a_job_without_committed_work_searches_afresh(unpack, repeats_call):
 
 def test_a_job_with_committed_work_says_that_its_findings_are_lost(unpack, monkeypatch):
     unpack("9495188-cpu-modes", "sorted")
-    monkeypatch.setattr(search.HeadSearch, "_is_dense", lambda _: True)  # a search that finds other keys
+    monkeypatch.setattr(head_search.HeadSearch, "_is_dense", lambda _: True)  # a search that finds other keys
     path, intact = lose_findings(with_commits=False)
     for function in (cqsa.resume, verify_partial):
         with pytest.raises(cqsa.StorageError, match=r"findings: the job's list of near keys is missing.* 0\.4\.0"):

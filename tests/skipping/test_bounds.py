@@ -12,12 +12,13 @@ from cqsa_arrays.scoring.expressions.tracing import trace
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
-from cqsa_arrays.skipping import boxes, first_pass, near_keys, points, search, window
+from cqsa_arrays.skipping import first_pass, point_pass, window_pass
 from cqsa_arrays.skipping.earlier_verdicts import pass_for
-from cqsa_arrays.skipping.reading import Resources, Side
-from cqsa_arrays.skipping.segment_finder import SegmentFinder
+from cqsa_arrays.skipping.inputs.reading import Resources, Side
+from cqsa_arrays.skipping.inputs.visibility import Visibility
+from cqsa_arrays.skipping.search import boxes, head_search, near_keys, search_settings
+from cqsa_arrays.skipping.segments.finder import SegmentFinder
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
-from cqsa_arrays.skipping.visibility import Visibility
 from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.sources.inputs import Inputs
 
@@ -27,17 +28,18 @@ RELEVANCES = WEIGHTS, NORMALIZER, Relevance(None), Relevance(None, 12), Relevanc
 @pytest.fixture(autouse=True)
 def keep_every_mask(monkeypatch):
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
-    monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
-    monkeypatch.setattr(near_keys, "CPU_LEAF", 24)  # tighter bounds show more faults
+    monkeypatch.setattr(window_pass, "MAX_LIVE_SHARE", 1)
+    monkeypatch.setattr(near_keys, "CPU_LEAF", 24)
+    monkeypatch.setattr(search_settings, "CPU_LEAF", 24)  # tighter bounds show more faults
     monkeypatch.setattr(near_keys, "COSTLY_KEYS", 100)
-    monkeypatch.setattr(points, "RUN_FLOPS", 0)
+    monkeypatch.setattr(point_pass, "RUN_FLOPS", 0)
 
 
 def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, may_sort=True, weights=None):
     queries, keys = (
         Side({name: describe_argument(x, name).tokens()}, x.dtype.name) for name, x in (("q", q), ("k", k))
     )
-    kind = points.PointPass if attention.bias is None else window.WindowPass
+    kind = point_pass.PointPass if attention.bias is None else window_pass.WindowPass
     inputs = Inputs(
         q=queries.points, k=keys.points, bias=None if weights is None else describe_argument(weights, "bias").tokens()
     )
@@ -123,7 +125,7 @@ def test_keys_outside_of_the_window_are_negligible():
 
 
 def test_a_large_norm_widens_only_the_windows_near_it(monkeypatch):
-    monkeypatch.setattr(window, "MIN_BLOCK_TOKENS", 40)
+    monkeypatch.setattr(window_pass, "MIN_BLOCK_TOKENS", 40)
     rng, by_blocks = np.random.default_rng(9), 0
     for trial in range(30):
         rows, keys, relevance = *rng.integers(700, 900, 2), RELEVANCES[trial % 5]
@@ -205,7 +207,7 @@ def test_keys_are_negligible_beside_the_floors_of_strays(monkeypatch):
         weights = rng.uniform(-20, 20, 900).astype(dtype) * (trial % 2)
         attention = Attention(Full(), Distance("gaussian", (0.003,)))
         for stray_keys in pairs:
-            monkeypatch.setattr(search, "STRAY_KEYS", stray_keys)
+            monkeypatch.setattr(head_search, "STRAY_KEYS", stray_keys)
             verdict = first_pass_of(attention, relevance, q, k, weights=weights[None] if trial % 2 else None).run()
             rows = verdict.order.queries[0, 0]
             keys = verdict.order.keys[0, 0]

@@ -6,7 +6,7 @@ import pytest
 from support.cases.skipping_cases import epanechnikov, matern
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import points
+from cqsa_arrays.skipping import point_pass
 
 DISTANCE = cqsa.laplacian(1.0)
 
@@ -18,7 +18,7 @@ class SearchedError(Exception):
 @pytest.fixture
 def live_share(monkeypatch):
     """Return a function that makes a call, and gives the share of the pairs that its search left; None without one."""
-    decide = points.PointPass._decide
+    decide = point_pass.PointPass._decide
 
     def stop(self):
         raise SearchedError(self._count(decide(self).live) / self._pairs)
@@ -30,7 +30,7 @@ def live_share(monkeypatch):
             return searched.args[0]
         return None
 
-    monkeypatch.setattr(points.PointPass, "_decide", stop)
+    monkeypatch.setattr(point_pass.PointPass, "_decide", stop)
     return share_of
 
 

@@ -17,9 +17,9 @@ from cqsa_arrays.calls.request import Request, describe_arguments
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.engine import progress
-from cqsa_arrays.skipping.order import Order
-from cqsa_arrays.skipping.points import PointPass
-from cqsa_arrays.skipping.search import HeadSearch
+from cqsa_arrays.skipping.point_pass import PointPass
+from cqsa_arrays.skipping.search.head_search import HeadSearch
+from cqsa_arrays.skipping.sort.restoring import Order
 from cqsa_arrays.system.errors import StopReason
 
 pytestmark = pytest.mark.usefixtures("verdicts")

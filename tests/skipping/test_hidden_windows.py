@@ -8,7 +8,8 @@ from support.nan_keys import allow_nan_keys
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.skipping import hidden_windows, sortable_mask
+from cqsa_arrays.skipping.inputs import hidden_windows
+from cqsa_arrays.skipping.segments import sortable_mask
 from cqsa_arrays.verification.partial import verify_partial
 
 SCORE = cqsa.laplacian(1)

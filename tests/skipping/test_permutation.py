@@ -9,8 +9,8 @@ from support.cases.skipping_cases import cloud
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping.permutation import PLACE_BYTES, PlacedRows, permuted
-from cqsa_arrays.skipping.scratch import ScratchFile
+from cqsa_arrays.skipping.inputs.scratch import ScratchFile
+from cqsa_arrays.skipping.sort.permutation import PLACE_BYTES, PlacedRows, permuted
 
 
 @pytest.mark.parametrize("room_bytes", [1, 1000, 30_000, 120_000])

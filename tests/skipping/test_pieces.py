@@ -15,13 +15,13 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.first_pass import first_pass_of
 from cqsa_arrays.calls.prepare import check_pass, checked_request
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.skipping.arrays import Steps
-from cqsa_arrays.skipping.nan_values import spoiling_keys
+from cqsa_arrays.skipping.inputs.file_arrays import Steps
+from cqsa_arrays.skipping.inputs.mask_pieces import PIECE_TOKENS, Pieces
+from cqsa_arrays.skipping.inputs.reading import MIN_SLICE_BYTES, Resources
+from cqsa_arrays.skipping.inputs.same_points import heads_agree
 from cqsa_arrays.skipping.obstacles import _with_many_nan
-from cqsa_arrays.skipping.pieces import PIECE_TOKENS, Pieces
-from cqsa_arrays.skipping.reading import MIN_SLICE_BYTES, Resources
-from cqsa_arrays.skipping.same_points import heads_agree
-from cqsa_arrays.skipping.segments import Segments
+from cqsa_arrays.skipping.segments.token_segments import Segments
+from cqsa_arrays.skipping.sort.nan_values import spoiling_keys
 
 HEAD = 0, 0
 SMALL = Resources(2, MIN_SLICE_BYTES)

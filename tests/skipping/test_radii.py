@@ -7,8 +7,9 @@ from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, dense_scores, l
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.condition import intervals_of
-from cqsa_arrays.skipping import first_pass, points, token_tables
-from cqsa_arrays.skipping.bins import bins_of
+from cqsa_arrays.skipping import first_pass, point_pass
+from cqsa_arrays.skipping.bounds import token_tables
+from cqsa_arrays.skipping.bounds.bins import bins_of
 
 SIDES = "query", "key", "both"
 GAUSSIAN = RADIUS_FORMULAS["gaussian"]
@@ -87,9 +88,9 @@ def test_drawn_calls_leave_out_only_negligible_pairs(last_verdict, monkeypatch, 
         q, k, keywords, scores = drawn_call([seed, len(name), SIDES.index(side)], RADIUS_FORMULAS[name], side)
         with monkeypatch.context() as patch:
             if seed % 4 == 2:  # floors from boxes, as on a GPU
-                patch.setattr(points.PointPass, "_can_afford_probes", False)
+                patch.setattr(point_pass.PointPass, "_can_afford_probes", False)
             if seed % 8 == 3:  # the stored order
-                patch.setattr("cqsa_arrays.skipping.ordering.MAX_TOKENS", 0)
+                patch.setattr("cqsa_arrays.skipping.sortability.MAX_TOKENS", 0)
             last_verdict.clear()
             sums = cqsa.log_sum_exp(q, k, **keywords)
         eps = np.finfo(q.dtype).eps
@@ -254,7 +255,7 @@ def test_top_k_finds_the_same_neighbours(verdicts, monkeypatch, name, side):
             keywords["mask"] &= ~cqsa.window(9, 9)
         with monkeypatch.context() as patch:
             if seed % 3 == 0:  # floors from boxes
-                patch.setattr(points.PointPass, "_can_afford_probes", False)
+                patch.setattr(point_pass.PointPass, "_can_afford_probes", False)
             best, indices = cqsa.top_k(q, k, count, **keywords)
         np.testing.assert_equal((best, indices), tuple(cqsa.top_k(q, k, count, **keywords, options=ALL_PAIRS)))
         if seed % 2 == 0 and q.dtype == np.float64 and not np.isnan(scores).any():

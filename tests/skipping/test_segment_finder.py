@@ -8,9 +8,10 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.condition import as_mask
 from cqsa_arrays.scoring.masking.visible import resolved
-from cqsa_arrays.skipping import ordering, segment_finder, segments
-from cqsa_arrays.skipping.segment_finder import SegmentFinder
-from cqsa_arrays.skipping.visibility import Visibility
+from cqsa_arrays.skipping import sortability
+from cqsa_arrays.skipping.inputs.visibility import Visibility
+from cqsa_arrays.skipping.segments import finder, token_segments
+from cqsa_arrays.skipping.segments.finder import SegmentFinder
 from cqsa_arrays.storage import describe_argument
 from cqsa_arrays.storage.sources.inputs import Inputs
 
@@ -88,7 +89,7 @@ def test_the_search_stops_before_it_exceeds_its_room(case):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_equal_pairs_are_counted_across_slices(monkeypatch, seed):
-    monkeypatch.setattr(segments, "TOKENS_AT_ONCE", 37)
+    monkeypatch.setattr(token_segments, "TOKENS_AT_ONCE", 37)
     rng = np.random.default_rng(seed)
     queries, keys = (rng.integers(5, size=tokens, dtype=np.int32) for tokens in rng.integers(200, 400, 2))
     left, right = rng.integers(150, size=2).tolist()
@@ -99,7 +100,7 @@ def test_equal_pairs_are_counted_across_slices(monkeypatch, seed):
         mask = cqsa.window(left, None) & OTHERS
         is_visible = (columns >= rows - left) & (columns != rows)
     intervals = resolved(mask, {"batch": 1, "head": 1, "query": len(queries), "key": len(keys)})
-    pairs = segment_finder._equal_pairs(intervals, segments.Segments.of_entry(queries, keys, 5))
+    pairs = finder._equal_pairs(intervals, token_segments.Segments.of_entry(queries, keys, 5))
     assert pairs == np.count_nonzero(is_visible & (queries[:, None] == keys))
 
 
@@ -111,7 +112,7 @@ def test_ids_with_gaps_are_numbered_by_rank():
 
 
 def test_a_call_sorts_by_segments_without_room_for_each_token(monkeypatch):
-    monkeypatch.setattr(ordering, "FINDING_BYTES", 1 << 40)
+    monkeypatch.setattr(sortability, "FINDING_BYTES", 1 << 40)
     rng = np.random.default_rng(2)
     x = rng.random((100_000, 2), np.float32)
     mask = cqsa.segments(rng.integers(8, size=len(x)))

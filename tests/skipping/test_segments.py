@@ -8,7 +8,8 @@ from support.nan_keys import allow_nan_keys
 from test_random_calls import OPERATIONS, assert_same, spoil
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import near_keys, ordering, points
+from cqsa_arrays.skipping import point_pass, sortability
+from cqsa_arrays.skipping.search import near_keys
 from cqsa_arrays.verification.partial import verify_partial
 
 NARROW = cqsa.gaussian(0.002)
@@ -110,7 +111,7 @@ def test_drawn_calls_give_what_they_give_with_every_pair(verdicts, monkeypatch, 
             arrays["v"][rng.random(arrays["v"].shape) < [0.3, 0.002, 0]] = np.nan
         with monkeypatch.context() as patch:
             if seed % 4 == 3:  # floors from boxes, as on a GPU
-                patch.setattr(points.PointPass, "_can_afford_probes", False)
+                patch.setattr(point_pass.PointPass, "_can_afford_probes", False)
             assert_same(name, arrays, rng.choice([1, 5, 20]), **keywords)
     assert sum(method == "sorted" and share < 0.7 for method, share in verdicts) >= len(seeds) / 4
 
@@ -140,13 +141,13 @@ def test_segments_take_no_more_pairs_than_no_mask(verdicts, monkeypatch, count, 
     elif form == "blocks":
         x = x[x[:, 0].argsort()]
     counts = []
-    live_share = points.PointPass.live_share
+    live_share = point_pass.PointPass.live_share
 
     def counted(self, verdict):
         counts.append(self._count(verdict.live))
         return live_share(self, verdict)
 
-    monkeypatch.setattr(points.PointPass, "live_share", counted)
+    monkeypatch.setattr(point_pass.PointPass, "live_share", counted)
     pairs = {}
     for name, mask in {"all": None, "within": cqsa.segments(ids), "between": ~cqsa.segments(ids)}.items():
         cqsa.log_sum_exp(x, x, score=NARROW, mask=mask)
@@ -264,10 +265,10 @@ def test_a_job_keeps_its_order_whether_or_not_the_budget_has_room_for_labels(
     x = rng.random((3000, 2))
     score = labelled(lambda s, a, b: LABEL_FORMULAS["where"](s, a == b), cqsa.table(rng.integers(4, size=3000)))
     out = str(tmp_path / "out.h5")
-    monkeypatch.setattr(ordering, "FINDING_BYTES", 0 if has_room_at_first else 1 << 40)
+    monkeypatch.setattr(sortability, "FINDING_BYTES", 0 if has_room_at_first else 1 << 40)
     stop_at_once(x, out, score=score)
     assert skipped(verdicts, "sorted")
-    monkeypatch.setattr(ordering, "FINDING_BYTES", 1 << 40 if has_room_at_first else 0)
+    monkeypatch.setattr(sortability, "FINDING_BYTES", 1 << 40 if has_room_at_first else 0)
     sums = cqsa.log_sum_exp(x, x, score=score, out=out, options=cqsa.Options(durable=True, lanes=3))
     np.testing.assert_allclose(sums, np.logaddexp.reduce(dense_scores(score, x, x), axis=1), 1e-10, 1e-10)
 

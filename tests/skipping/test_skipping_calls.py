@@ -18,9 +18,10 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.masking import patterns
-from cqsa_arrays.skipping import first_pass, order, points, sorting, window
-from cqsa_arrays.skipping.reading import Resources
-from cqsa_arrays.skipping.sorted_copies import Copier
+from cqsa_arrays.skipping import first_pass, point_pass, window_pass
+from cqsa_arrays.skipping.inputs.reading import Resources
+from cqsa_arrays.skipping.sort import residency, restoring
+from cqsa_arrays.skipping.sort.sorted_copies import Copier
 
 ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
 rng = np.random.default_rng(0)
@@ -76,7 +77,7 @@ def test_every_operation_takes_the_window_of_each_head(verdicts):
 
 @pytest.mark.parametrize("number", [500, np.nan])
 def test_one_large_key_leaves_most_of_its_head_narrow(verdicts, monkeypatch, number):
-    monkeypatch.setattr(window, "MIN_BLOCK_TOKENS", 100)
+    monkeypatch.setattr(window_pass, "MIN_BLOCK_TOKENS", 100)
     q, k, v, g = (np.random.default_rng(n).random((2, heads, 3000, 2)) for n, heads in enumerate((2, 1, 1, 2)))
     q, k, v, g = (x.astype("f") for x in (q, k, v, g))
     k[1, 0, 2750] = number
@@ -171,7 +172,7 @@ def test_by_default_only_a_call_that_gains_makes_the_pass(monkeypatch):
 @pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.zarr"])
 def test_a_file_gets_the_callers_order_through_a_scratch_file(verdicts, tmp_path, monkeypatch, out):
     monkeypatch.setattr(Resources, "within", lambda *_: Resources(2, 1 << 13))
-    monkeypatch.setattr(points, "replace", order_without_room)
+    monkeypatch.setattr(point_pass, "replace", order_without_room)
     q, v = (np.stack([x, x[::-1]], axis=1) for x in (X, VALUES))
     expected = cqsa.attention(q, q, v, score=NARROW, layout="nhd", options=ALL_PAIRS)
     found = cqsa.attention(q, q, v, score=NARROW, layout="nhd", out=tmp_path / out)
@@ -180,7 +181,7 @@ def test_a_file_gets_the_callers_order_through_a_scratch_file(verdicts, tmp_path
 
 
 def order_without_room(one, **new):
-    return replace(one, **new | ({"spare_bytes": 0} if isinstance(one, order.Order) else {}))
+    return replace(one, **new | ({"spare_bytes": 0} if isinstance(one, restoring.Order) else {}))
 
 
 def test_no_cache_keeps_the_sorted_inputs(verdicts, monkeypatch):
@@ -315,8 +316,8 @@ def test_the_plan_counts_the_disk_space_of_queries_that_may_be_a_copy_of_the_key
 
 
 def test_a_search_lets_go_of_its_inputs_without_the_garbage_collector(verdicts, monkeypatch):
-    passes, decide = [], points.PointPass._decide
-    monkeypatch.setattr(points.PointPass, "_decide", lambda self: passes.append(weakref.ref(self)) or decide(self))
+    passes, decide = [], point_pass.PointPass._decide
+    monkeypatch.setattr(point_pass.PointPass, "_decide", lambda self: passes.append(weakref.ref(self)) or decide(self))
     x = np.random.default_rng(0).random((3000, 2), "f")
     gc.disable()
     try:
@@ -337,9 +338,9 @@ def test_a_call_in_which_no_pair_matters_gives_empty_rows(verdicts, keywords):
 
 @pytest.mark.parametrize("dtype", ["float16", "float64"])
 def test_values_and_results_that_do_not_fit_are_sorted_through_files(verdicts, monkeypatch, dtype):
-    monkeypatch.setattr(sorting.Sorting, "_spills", True)
-    monkeypatch.setattr(sorting.Sorting, "spare_bytes", 0)
-    monkeypatch.setattr(points, "replace", order_without_room)
+    monkeypatch.setattr(residency.Sorting, "_spills", True)
+    monkeypatch.setattr(residency.Sorting, "spare_bytes", 0)
+    monkeypatch.setattr(point_pass, "replace", order_without_room)
     monkeypatch.setattr(Resources, "within", lambda *_: Resources(2, 1 << 13))
     x, v = (np.stack([array, array[::-1]], axis=1).astype(dtype) for array in (X, VALUES))
     same = partial(assert_same, score=NARROW, layout="nhd", tolerance=2e-3 if dtype == "float16" else 1e-12)

@@ -17,7 +17,7 @@ from cqsa_arrays import Options
 from cqsa_arrays.distributed.cluster import attend_on
 from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import status
-from cqsa_arrays.skipping.search import HeadSearch
+from cqsa_arrays.skipping.search.head_search import HeadSearch
 from cqsa_arrays.system.platforms import host
 from cqsa_arrays.verification.partial import verify_partial
 

@@ -24,9 +24,11 @@ from cqsa_arrays.calls import skipping
 from cqsa_arrays.engine.strips import StripKernel
 from cqsa_arrays.scoring.masking.condition import intervals_of
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.skipping import first_pass, search_room, sorting, strips
-from cqsa_arrays.skipping.arrays import FileArray, Steps, Store
-from cqsa_arrays.skipping.sorted_copies import Copier
+from cqsa_arrays.skipping import first_pass
+from cqsa_arrays.skipping.inputs.file_arrays import FileArray, Steps, Store
+from cqsa_arrays.skipping.search import search_room, strips
+from cqsa_arrays.skipping.sort import residency
+from cqsa_arrays.skipping.sort.sorted_copies import Copier
 from cqsa_arrays.system.platforms import host
 from cqsa_arrays.verification.partial import verify_partial
 
@@ -42,9 +44,9 @@ def found(verdicts, monkeypatch):
 
 def spill(patch, spare_bytes, strip_rows):
     """Let a small call work as a large one does in a small budget."""
-    patch.setattr(sorting.Sorting, "_spills", True)
-    patch.setattr(sorting.Sorting, "spills_points", property(lambda self: self.may_spill))
-    patch.setattr(sorting.Sorting, "spare_bytes", spare_bytes)
+    patch.setattr(residency.Sorting, "_spills", True)
+    patch.setattr(residency.Sorting, "spills_points", property(lambda self: self.may_spill))
+    patch.setattr(residency.Sorting, "spare_bytes", spare_bytes)
     patch.setattr(search_room.SearchRoom, "_pages_tree", property(lambda self: self.may_spill))
     patch.setattr(search_room.SearchRoom, "max_runs", 100)
     patch.setattr(search_room, "strip_rows", lambda *_: strip_rows)
@@ -130,7 +132,7 @@ def test_order_runs_and_pairs_do_not_depend_on_the_budget(found, monkeypatch, se
     monkeypatch.setattr(first_pass.FirstPass, "_saves", lambda *_, **__: True)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 2)
     monkeypatch.setattr("cqsa_arrays.calls.first_pass.SYMMETRIC_BREAK_EVEN", 2)
-    monkeypatch.setattr("cqsa_arrays.skipping.points.PointPass._gains_nothing_by_sorting", False)
+    monkeypatch.setattr("cqsa_arrays.skipping.point_pass.PointPass._gains_nothing_by_sorting", False)
     in_memory = cqsa.attention(*inputs, **arguments, options=options)
     spill(monkeypatch, int(2 ** rng.uniform(11, 16)), 48 * int(rng.integers(1, 9)))
     in_files = cqsa.attention(*inputs, **arguments, options=options)

@@ -12,7 +12,9 @@ from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
 from cqsa_arrays.scoring.masking.condition import intervals_of
-from cqsa_arrays.skipping import first_pass, near_keys, points, reading, values
+from cqsa_arrays.skipping import first_pass, point_pass
+from cqsa_arrays.skipping.inputs import reading, value_ranges
+from cqsa_arrays.skipping.search import near_keys, search_settings
 
 KINDS = "alike", "normal", "units", "a zero column", "one large", "one small", "subnormal", "labels", "huge", "nan"
 NARROW = cqsa.gaussian(0.004)
@@ -84,6 +86,7 @@ def assert_lost_in_rounding(scores, live, v):
 @pytest.mark.parametrize("method", ["sorted", "stored", "window"])
 def test_skipping_changes_each_element_by_less_than_its_rounding(verdicts, monkeypatch, method):
     monkeypatch.setattr(near_keys, "CPU_LEAF", 24)
+    monkeypatch.setattr(search_settings, "CPU_LEAF", 24)
     gains = Counter()
     for trial in range(20):
         rng = np.random.default_rng([trial, len(method)])
@@ -146,8 +149,8 @@ def test_merged_statistics_keep_their_digits(verdicts):
 
 
 def test_the_sample_decides_by_the_gap_that_applies(verdicts, monkeypatch):
-    monkeypatch.setattr(points, "MIN_FAR_SHARE", 0.5)
-    monkeypatch.setattr(points.PointPass, "_saves", lambda _, pairs, passes=1: passes < 100)
+    monkeypatch.setattr(point_pass, "MIN_FAR_SHARE", 0.5)
+    monkeypatch.setattr(point_pass.PointPass, "_saves", lambda _, pairs, passes=1: passes < 100)
     v = ALIKE.copy()
     cqsa.attention(X, X, v, score=cqsa.gaussian(0.025))
     assert len(verdicts) == 1
@@ -171,7 +174,7 @@ def test_the_first_pass_reads_the_values_once(verdicts, monkeypatch, tmp_path, k
         tokens_read[source.shape[3]] += len(tokens)
         return read_heads(source, batch, heads, tokens, dtype)
 
-    for module in (reading, values):
+    for module in (reading, value_ranges):
         monkeypatch.setattr(module, "read_heads", counted)
     cqsa.attention(X, X, v, **keywords)
     assert len(verdicts) == 1

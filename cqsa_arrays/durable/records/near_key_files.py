@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 from ...planner import Plan
-from ...skipping.findings import file_checksum
+from ...skipping.search.findings_file import file_checksum
 from ...skipping.verdict import VERSION, WINDOW
 from ...system.atomic_files import new_file
 from ...system.errors import OR_START_OVER, StorageError

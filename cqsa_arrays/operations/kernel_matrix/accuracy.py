@@ -15,8 +15,8 @@ from ...calls.request import Pass
 from ...scoring.expressions.formula import SQUARE, evaluate
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance
-from ...skipping.decay import DistanceRounding, decay_of
-from ...skipping.token_tables import TokenTables
+from ...skipping.bounds.decay import DistanceRounding, decay_of
+from ...skipping.bounds.token_tables import TokenTables
 from ...skipping.verdict import ROUNDING_BITS, WEIGHTS, Relevance
 
 # A row is in doubt if its terms add up to less than this share of its largest entry times the largest element of v.

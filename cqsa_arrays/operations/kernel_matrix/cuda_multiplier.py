@@ -25,7 +25,7 @@ from ...planner.launches import launch_load, with_short_launches
 from ...planner.symmetry import q_is_k
 from ...scoring.masking.base import Mask
 from ...scoring.ranges import Range
-from ...skipping.order import Order
+from ...skipping.sort.restoring import Order
 from ...storage import DeviceSource, Layout, Output, TokenSource
 from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div, round_up

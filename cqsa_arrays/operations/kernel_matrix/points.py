@@ -9,9 +9,9 @@ import numpy as np
 
 from ...calls.request import Pass
 from ...scoring.ranges import Range
-from ...skipping.reading import each_block, read_block
-from ...skipping.scratch import ScratchFile, ScratchSource
-from ...skipping.token_tables import with_tokens
+from ...skipping.bounds.token_tables import with_tokens
+from ...skipping.inputs.reading import each_block, read_block
+from ...skipping.inputs.scratch import ScratchFile, ScratchSource
 from ...storage import HostSource, Layout, TokenSource
 from ...storage.base.dtypes import block_rows
 from ...storage.sources.inputs import Inputs

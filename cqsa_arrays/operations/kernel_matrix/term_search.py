@@ -16,13 +16,13 @@ from ...calls.arguments import max_threads
 from ...calls.request import Pass
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance
-from ...skipping.boxes import MAX_NODES, Level, Tree, boxes_of
-from ...skipping.clouds import HIDDEN, ORDINARY, SPECIAL, SortedCloud, classes_at
-from ...skipping.decay import DistanceRounding, decay_of
-from ...skipping.floors import widened
-from ...skipping.heads import largest_square
-from ...skipping.reading import IS_SPECIAL, TEMPORARY_SLICES, Resources, Side
-from ...skipping.token_tables import TokenTables
+from ...skipping.bounds.decay import DistanceRounding, decay_of
+from ...skipping.bounds.token_tables import TokenTables
+from ...skipping.inputs.reading import IS_SPECIAL, TEMPORARY_SLICES, Resources, Side
+from ...skipping.search.boxes import MAX_NODES, Level, Tree, boxes_of
+from ...skipping.search.floors import widened
+from ...skipping.search.heads import largest_square
+from ...skipping.sort.clouds import HIDDEN, ORDINARY, SPECIAL, SortedCloud, classes_at
 from ...skipping.verdict import NORMALIZER
 
 # The keys in the smallest node. Smaller nodes take longer to search than the pairs that they save.

@@ -1,4 +1,4 @@
-"""Compiled code that hides a window of the caller's indices among sorted points; see ``skipping.hidden_windows``.
+"""Compiled code that hides a window of the caller's indices among sorted points; see ``hidden_windows.py``.
 
 It runs only where keys would become candidates or set a limit, so most blocks cost nothing more.
 """

@@ -16,7 +16,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import disk_space, passes
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.skipping.points import PointPass
+from cqsa_arrays.skipping.point_pass import PointPass
 from cqsa_arrays.storage.sources.chunk_cache import ChunkCache
 from cqsa_arrays.storage.sources.disk_allowance import DiskAllowance
 from cqsa_arrays.storage.writing.cache_space import MARGIN_BYTES, leave_disk_space

@@ -17,8 +17,8 @@ from cqsa_arrays.calls.request import Request
 from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import InputWatch
 from cqsa_arrays.operations.kernel_matrix.points import copy_of
-from cqsa_arrays.skipping.permutation import permuted
-from cqsa_arrays.skipping.scratch import ScratchFile
+from cqsa_arrays.skipping.inputs.scratch import ScratchFile
+from cqsa_arrays.skipping.sort.permutation import permuted
 from cqsa_arrays.storage import HostSource, Layout
 from cqsa_arrays.storage.writing.synthetic import InputSpec, make_inputs
 from cqsa_arrays.system.platforms import host

@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import first_pass, near_keys, points, segments, window
+from cqsa_arrays.skipping import first_pass, point_pass, window_pass
+from cqsa_arrays.skipping.search import near_keys
+from cqsa_arrays.skipping.segments import token_segments
 
 CLOUDS = "uniform", "clusters", "outliers", "duplicates", "grid", "offset", "line", "scales", "skewed"
 
@@ -67,13 +69,13 @@ def verdicts(monkeypatch):
     """Calls of any size skip. The list gets the method of each first pass, and the share of the pairs that it left."""
     monkeypatch.setattr(first_pass, "MIN_TOKEN_PAIRS", dict.fromkeys(first_pass.MIN_TOKEN_PAIRS, 0))
     monkeypatch.setattr(first_pass, "MIN_SAVED_FLOPS", 0)
-    monkeypatch.setattr(points, "MIN_FAR_SHARE", 0)
+    monkeypatch.setattr(point_pass, "MIN_FAR_SHARE", 0)
     monkeypatch.setattr(near_keys, "COSTLY_KEYS", 50)
-    monkeypatch.setattr(points, "RUN_FLOPS", 0)
-    monkeypatch.setattr(segments, "MIN_SEARCHED_LABEL_PAIRS", 2500)
-    monkeypatch.setattr(segments, "MIN_SEARCHED_PAIRS", 2500)
+    monkeypatch.setattr(point_pass, "RUN_FLOPS", 0)
+    monkeypatch.setattr(token_segments, "MIN_SEARCHED_LABEL_PAIRS", 2500)
+    monkeypatch.setattr(token_segments, "MIN_SEARCHED_PAIRS", 2500)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
-    monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
+    monkeypatch.setattr(window_pass, "MAX_LIVE_SHARE", 1)
     seen, run = [], first_pass.FirstPass.run
 
     def recorded(self):

@@ -1,0 +1,1 @@
+"""Bounds on scores as functions of the distance."""

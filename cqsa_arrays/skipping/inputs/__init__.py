@@ -1,0 +1,1 @@
+"""Reads the points, values and masks of a call in slices, and keeps arrays in scratch files."""

@@ -1,0 +1,116 @@
+"""Makes the verdict of a search for near keys: with one mask of all runs, or with strips."""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from ..scoring.expressions.tree import Node
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import FIRST_ARRAY, Condition, joined_by
+from ..scoring.masking.head_masks import head_masks
+from ..system.caches import lazy_attribute
+from .inputs.file_arrays import each_piece, flat
+from .search.findings_file import Findings
+from .search.key_runs import Runs, held_runs, run_count
+from .search.near_keys import Arranged
+from .search.near_masks import ShownRows, near_mask, other_segments
+from .search.search_room import FOUND_RUN_BYTES, SearchRoom
+from .search.strips import HeadStrips, Strips
+from .segments.sortable_mask import SortableMask
+from .sort.restoring import Order
+from .verdict import Verdict
+
+
+@dataclass(frozen=True)
+class Found:
+    """The ``runs`` of each head of the ``arranged`` inputs. With ``strip_rows``, they are computed in strips.
+
+    ``visible`` is the caller's ``mask``, and ``live`` the part of it within the runs. Both are in sorted order if the
+    points are. They then still show any hidden windows, which are part of the order.
+    """
+
+    arranged: Arranged
+    runs: tuple[Runs, ...]
+    room: SearchRoom
+    mask: SortableMask
+    strip_rows: int
+
+    def _by_entry[T](self, of_heads: list[T]) -> list[list[T]]:
+        heads = self.room.sorting.queries.points.shape[1]
+        return [of_heads[first : first + heads] for first in range(0, len(of_heads), heads)]
+
+    @lazy_attribute
+    def _shown(self) -> list[ShownRows]:
+        of_queries = self.arranged.arrangements[0]
+        of_keys = self.arranged.arrangements[-1]  # the same, if q is k
+        return [
+            ShownRows.of(of_queries, of_keys, self.mask.segments, head, hides_own=self.mask.leaves_one_out(head))
+            for head in self.mask.heads
+        ]
+
+    @lazy_attribute
+    def visible(self) -> Mask:
+        if self.arranged.order is None:
+            return self.mask.visibility.intervals
+        return head_masks(self._by_entry([shown.mask(self.room.sorting.keys.tokens) for shown in self._shown]))
+
+    @lazy_attribute
+    def live(self) -> Mask:
+        sorting = self.room.sorting
+        if not (self.strip_rows and self.room.may_spill):  # a GPU continues a job of strips with one mask
+            return near_mask(self.runs, self.visible, sorting.queries.points.shape[1])
+        heads = [
+            HeadStrips(runs, shown, sorting.queries.tokens, self.strip_rows, sorting.resources)
+            for runs, shown in zip(self.runs, self._shown, strict=True)
+        ]
+        return Strips(self.visible, self._by_entry(heads), self.strip_rows, sorting.key_bytes)
+
+    def verdict(self, asked: Mask) -> Verdict:
+        arrangements, order = self.arranged
+        settings = self.room.settings
+        live = self.live
+        visible = self.visible
+        # The orders and the runs, which a durable job stores so that it need not search again.
+        findings = Findings(arrangements, self.runs)
+        mask_bytes = self.room.run_bytes * run_count(self.runs)
+        if isinstance(live, Strips):
+            mask_bytes = live.size_bytes + FOUND_RUN_BYTES * held_runs(self.runs)
+        verdict = Verdict(
+            settings.method, settings.parameters, asked, live, findings.checksum, findings=findings,
+            strip_rows=self.strip_rows,
+        )  # fmt: skip
+        if order is None:  # in stored order, the caller's conditions still apply
+            return replace(verdict, live=self.mask.visibility.within(live), held_bytes=mask_bytes)
+
+        spare_bytes = self.room.mask_bytes - mask_bytes
+        if self.room.sorting.spills_points:  # the heap keeps some of what the sort has used
+            spare_bytes //= 2
+        order = replace(order, spare_bytes=spare_bytes)
+        conditions: list[Node] = []
+        if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read
+            conditions.append(FIRST_ARRAY)
+        segments = self.mask.segments
+        if segments is not None and segments.are_inverse:
+            conditions.append(other_segments(segments, arrangements[0], arrangements[-1]))
+        if conditions:
+            live = Condition(joined_by("and", conditions), live)
+            visible = Condition(live.node, visible)
+        return replace(
+            verdict, live=live, visible=visible, order=order, held_bytes=self.room.sorting.held_bytes + mask_bytes,
+            points_checksum=_points_checksum(order),
+        )  # fmt: skip
+
+
+def _points_checksum(order: Order) -> int:
+    """Return the CRC-32 of the sorted inputs on which the search rests, so that a stale one is never used."""
+    checksum = 0
+    for name in ("q", "k", "bias"):
+        if name in order.arrays:
+            elements = flat(order.arrays[name])
+            for piece in each_piece(elements):
+                checksum = zlib.crc32(elements[piece].view(np.uint8).data, checksum)
+                order.resources.advance(0)
+    return checksum

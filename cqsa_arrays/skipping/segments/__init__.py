@@ -1,0 +1,1 @@
+"""Finds the segments of a call, and decides whether its mask survives sorting."""

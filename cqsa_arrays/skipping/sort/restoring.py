@@ -1,0 +1,141 @@
+"""The order of points that are sorted in space, and how results return to the caller's order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...scoring.scores.score import Score
+from ...storage import ArraySink, OutputFile, RawFile, Sink
+from ...storage.base import rows as stored
+from ...storage.sources.inputs import Inputs
+from ...system.gpu_scope import is_cupy, scope_of, to_host
+from ...system.lazy_loading import LazyModule
+from ..inputs.file_arrays import Array
+from ..inputs.reading import Resources, each_block
+from ..inputs.scratch import ScratchFile
+from .permutation import PlacedRows, permuted
+
+if TYPE_CHECKING:
+    import cupy
+else:
+    cupy = LazyModule("cupy")
+
+
+class Scores(NamedTuple):
+    """A score with its tables as the caller has ``asked`` for it, and with these ``in_order``."""
+
+    asked: Score
+    in_order: Score
+
+
+@dataclass(frozen=True, eq=False)
+class Order:
+    """The sorted ``inputs`` of a call, and the order in which they are sorted.
+
+    ``arrays`` has the elements of each input as (batch, heads, tokens, dim), also those of a mask or bias of the keys.
+    ``queries`` and ``keys`` (batch, heads, tokens) hold the caller's index of the token at each place. ``outputs`` says
+    of each output whether it lies along the keys. Restoring an output uses ``spare_bytes`` of memory, and a file in
+    ``scratch`` if it does not fit. ``reads`` lists the bytes that restoring has read.
+
+    If there are ``hidden_windows``, int32 (batch, heads, 2), the kernel must hide that ``HiddenWindow`` of each head.
+    If the score has tables of the tokens, ``scores`` has it in both orders.
+    """
+
+    inputs: Inputs
+    arrays: Mapping[str, Array]
+    queries: Array
+    keys: Array
+    outputs: Mapping[str, bool]
+    resources: Resources
+    scratch: str | None
+    scores: Scores | None = None
+    spare_bytes: int = 0
+    reads: list[int] = field(default_factory=list)
+    hidden_windows: np.ndarray | None = None
+
+    @property
+    def bytes_read(self) -> int:
+        """The bytes read so far besides the caller's inputs: for sorting, from sorted copies, and for restoring."""
+        return sum(self.reads) + self.inputs.bytes_read
+
+    def of_output(self, name: str) -> Array:
+        """Return the order in which an output is computed."""
+        return self.keys if self.outputs[name] else self.queries
+
+    def restore(self, sink: Sink) -> None:
+        """Put the finished outputs into the caller's order."""
+        if isinstance(sink, OutputFile):
+            self.restore_file(sink, sink.file)
+            return
+        assert isinstance(sink, ArraySink)
+        for name, array in sink.arrays.items():
+            with scope_of(array):
+                bits = array.view(f"u{array.itemsize}")  # CuPy cannot copy every element type
+                for head in np.ndindex(array.shape[:2]):
+                    rows = bits[head] if array.ndim == 4 else bits[head][:, None]
+                    self._restore_array(self.of_output(name)[head], rows)
+
+    def restore_file(self, output: OutputFile, file: RawFile) -> None:
+        """Put the outputs in ``file``, which is that of ``output`` or a copy of it, into the caller's order."""
+        for order, data_set in zip(map(self.of_output, self.outputs), output.data_sets, strict=True):
+            for batch, heads, tokens in data_set.blocks(order.shape[2]):
+                [run] = data_set.runs(batch, heads, tokens)
+                orders = [order[batch.start, head] for head in range(heads.start, heads.stop)]
+                self._restore_run(orders, data_set, run.position, file)
+
+    def _restore_array(self, order: Array, array: Any) -> None:
+        xp = cupy if is_cupy(array) else np
+
+        def read(tokens: Range) -> PlacedRows:
+            return PlacedRows(order[tokens.slice], to_host(array[tokens.slice]))
+
+        def write(places: Range, vectors: np.ndarray) -> None:
+            array[places.slice] = xp.asarray(vectors.view(array.dtype))
+
+        self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write)
+
+    def _restore_run(self, orders: list[Array], data_set: stored.Rows, position: int, file: RawFile) -> None:
+        """Restore the heads that are stored together at ``position``; in most files, that is one head.
+
+        Interleaved heads are restored together, so that each byte is read once.
+        """
+        heads = len(orders)
+        vector_bytes = data_set.row_bytes // heads
+
+        def read(tokens: Range) -> PlacedRows:
+            vectors = np.empty((len(tokens), heads, vector_bytes), np.uint8)
+            file.read_into(vectors, position + tokens.start * data_set.row_bytes)
+            self.reads.append(vectors.nbytes)
+            places = np.stack([order[tokens.slice] for order in orders], axis=1, dtype=np.int64)
+            places *= heads
+            places += np.arange(heads)
+            return PlacedRows(places, vectors)
+
+        def write(places: Range, vectors: np.ndarray) -> None:
+            file.write_from(vectors, position + places.start * vector_bytes)
+
+        self._restore(len(orders[0]), heads, vector_bytes, read, write)
+
+    def _restore(
+        self,
+        tokens: int,
+        heads: int,
+        vector_bytes: int,
+        read: Callable[[Range], PlacedRows],
+        write: Callable[[Range, np.ndarray], None],
+    ) -> None:
+        """Permute ``tokens * heads`` vectors in place. All are read before the first is written."""
+        block_tokens = max(1, self.resources.slice_bytes // (heads * max(8, vector_bytes)))
+        blocks = map(read, each_block(Range(0, tokens), block_tokens))
+        room_bytes = max(self.spare_bytes, self.resources.slice_bytes)
+        file = ScratchFile(self.scratch)
+        for places, vectors in permuted(blocks, tokens * heads, vector_bytes, room_bytes, file):
+            for some in self.resources.slices(len(places), vector_bytes):
+                write(Range(places.start + some.start, places.start + some.stop), vectors[some.slice])
+            self.resources.advance(0)
+        self.reads.append(file.bytes_read)

@@ -1,0 +1,184 @@
+"""Copies the inputs in the order of their arrangement: into memory, or into scratch files."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, cast
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...storage import Layout, TokenSource, describe_argument
+from ...storage.base.layout import Shape4
+from ...storage.sources.inputs import MASKS, Inputs
+from ...system.maps import allocate
+from ..bounds.token_tables import with_tokens
+from ..inputs.file_arrays import Array, FileArray, Vector, flat
+from ..inputs.reading import COPY_SHARE, Head, Resources, each_block, key_head_of, read_heads, stored_together
+from ..inputs.scratch import ScratchFile, ScratchSource
+from .permutation import PlacedRows, permuted, scatter
+from .residency import MAX_CACHE_BYTES, Copy, Sorting
+from .restoring import Order, Scores
+
+# Returns for some heads of a batch entry the sorted place of each token.
+type Places = Callable[[int, Range], Sequence[Array]]
+
+
+class _Part(NamedTuple):
+    """The rows of some ``heads`` of a ``batch`` entry. Head i's places begin at ``i * tokens``."""
+
+    batch: int
+    heads: Range
+    blocks: Iterator[PlacedRows]
+
+
+@dataclass(frozen=True)
+class Copier:
+    """Makes the sorted inputs where ``sorting`` has room for them."""
+
+    sorting: Sorting
+
+    def run(self, orders: Sequence[Array], outputs: Mapping[str, bool]) -> Order:
+        """Sort the inputs by the ``orders`` of the ``sides``. Raises StorageError if ``scratch`` has no room."""
+        query_order, key_order = orders[0], orders[-1]
+        places = [self._places(order) for order in orders]
+        sources: dict[str, TokenSource] = {}
+        arrays: dict[str, Array] = {}
+        for copy in self.sorting.copies:
+            array = self._sorted_copy(copy, places[-1] if copy.like_keys else places[0])
+            arrays |= dict.fromkeys(copy.names, array)
+            sources |= dict.fromkeys(copy.names, self._as_source(array, array.shape, " and ".join(copy.names)))
+        for name, array in self._sorted_bias_and_mask(places[-1]).items():
+            batch, heads, keys, _ = array.shape
+            arrays[name] = array
+            sources[name] = self._as_source(array, (batch, heads, 1, keys), name)
+        scores = self._scores(query_order, key_order)
+        return Order(
+            Inputs(**sources),
+            arrays,
+            query_order,
+            key_order,
+            outputs,
+            self.sorting.resources,
+            self.sorting.scratch,
+            scores,
+        )
+
+    def _scores(self, query_order: Array, key_order: Array) -> Scores | None:
+        """Return the score in both orders, if it has tables of the tokens. All heads then share one order."""
+        if self.sorting.keys.tables is None:
+            return None
+        asked = self.sorting.keys.tables.score
+        keys = key_order[0, 0]
+        queries = keys if query_order is key_order else query_order[0, 0]
+        return Scores(asked, with_tokens(asked, queries, keys))
+
+    def _places(self, order: Array) -> Places:
+        """Return the inverse of an ``order``. In memory, it is made again for the few heads that are read together."""
+        if not self.sorting.spills_points:
+            return partial(_inverse, cast(np.ndarray, order), self.sorting.resources)
+        batch, heads, tokens = order.shape
+
+        def numbers(of_head: Array) -> Iterator[PlacedRows]:
+            for some in self.sorting.resources.slices(tokens, 8):
+                yield PlacedRows(of_head[some.slice], np.arange(some.start, some.stop, dtype=np.int32)[:, None])
+
+        parts = (
+            _Part(entry, Range(head, head + 1), numbers(order[entry, head])) for entry, head in np.ndindex(batch, heads)
+        )
+        inverse = self._placed((batch, heads, tokens, 1), np.dtype(np.int32), parts, in_file=True)
+        return lambda entry, some_heads: [
+            flat(inverse[entry, head]) for head in range(some_heads.start, some_heads.stop)
+        ]
+
+    def _sorted_copy(self, copy: Copy, places: Places) -> Array:
+        """Return the elements of a ``copy`` with the tokens of each head at their ``places``."""
+        source = copy.source
+        in_file = self.sorting.lies_in_file(copy)
+        # Half of the spare memory is for the rows that are put in order through a file.
+        reading_bytes = self.sorting.spare_bytes // 2 if in_file else self.sorting.spare_bytes
+        resources = self.sorting.resources.scaled(COPY_SHARE / len(self.sorting.copies) / math.prod(source.shape[:3]))
+
+        def blocks(batch: int, heads: Range) -> Iterator[PlacedRows]:
+            _, _, tokens, dim = source.shape
+            of_heads = places(batch, heads)
+            first_places = np.arange(len(heads))[:, None] * tokens
+            token_bytes = len(heads) * max(8, dim * source.dtype.itemsize)
+            # A block is still in use while the next is read.
+            for some in each_block(Range(0, tokens), resources.block_tokens(source, token_bytes, reading_bytes // 2)):
+                block_places = np.stack([of_head[some.slice] for of_head in of_heads]) + first_places
+                yield PlacedRows(block_places, read_heads(source, batch, heads, some, source.dtype))
+                resources.advance(block_places.size)
+
+        parts = (_Part(batch, heads, blocks(batch, heads)) for batch, heads in stored_together(source))
+        return self._placed(source.shape, source.dtype, parts, in_file=in_file)
+
+    def _sorted_bias_and_mask(self, places: Places) -> dict[str, Array]:
+        """Return any bias and booleans of the keys of each query head, as (batch, heads, keys, 1)."""
+        batch, heads, _, _ = self.sorting.queries.points.shape
+        readers: dict[str, tuple[Callable[[Head], Vector], str]] = {}
+        if self.sorting.visibility.bias is not None:
+            readers["bias"] = self.sorting.visibility.key_bias, self.sorting.keys.dtype
+        if self.sorting.needs_booleans:
+            readers[MASKS[0]] = self.sorting.visibility.visible_keys, "bool"
+
+        def blocks(read: Callable[[Head], Vector], head: Head) -> Iterator[PlacedRows]:
+            entry, key_head = key_head_of(head, self.sorting.queries.points, self.sorting.keys.points)
+            [of_head] = places(entry, Range(key_head, key_head + 1))
+            vector = read(head)
+            for some in self.sorting.resources.slices(self.sorting.keys.tokens, 8):
+                yield PlacedRows(of_head[some.slice], vector[some.slice][:, None])
+
+        arrays = {}
+        for name, (read, dtype) in readers.items():
+            parts = [
+                _Part(entry, Range(head, head + 1), blocks(read, (entry, head)))
+                for entry, head in self.sorting.queries.heads
+            ]
+            shape = batch, heads, self.sorting.keys.tokens, 1
+            arrays[name] = self._placed(shape, np.dtype(dtype), parts, in_file=self.sorting.spills_points)
+        return arrays
+
+    def _placed(self, shape: Shape4, dtype: np.dtype, parts: Iterable[_Part], *, in_file: bool) -> Array:
+        """Return an array with the rows of the ``parts`` at their places.
+
+        ``permuted`` first uses the file from a part's place on as its own scratch space, so the parts must ascend.
+        """
+        if not in_file:
+            array = allocate(shape, dtype)
+            for batch, heads, blocks in parts:
+                for rows in blocks:
+                    scatter(array[batch, heads.slice], rows)
+            return array
+        _, head_count, tokens, dim = shape
+        row_bytes = dim * dtype.itemsize
+        file = ScratchFile(self.sorting.scratch)
+        file.require_space(math.prod(shape) * dtype.itemsize)
+        room_bytes = max(self.sorting.spare_bytes // 2, self.sorting.resources.slice_bytes)
+        for batch, heads, blocks in parts:
+            start_byte = (batch * head_count + heads.start) * tokens * row_bytes
+            for places, vectors in permuted(blocks, len(heads) * tokens, row_bytes, room_bytes, file, start_byte):
+                file.write(vectors, start_byte + places.start * row_bytes)
+                self.sorting.resources.advance(0)
+        file.resize(math.prod(shape) * dtype.itemsize)
+        # Two arrays of a head are probed, the keys and their weights. They share a quarter of the spare memory.
+        cache_bytes = min(self.sorting.spare_bytes // 8 // self.sorting.search_resources.threads, MAX_CACHE_BYTES)
+        return FileArray(file, 0, shape, dtype, cache_bytes)
+
+    @staticmethod
+    def _as_source(array: Array, shape: tuple[int, ...], name: str) -> TokenSource:
+        label = f"{name}, sorted in space"
+        if isinstance(array, FileArray):
+            return ScratchSource(array.file, cast(Shape4, shape), array.dtype, label)
+        return describe_argument(array.reshape(shape), label).tokens(Layout("bhnd"))
+
+
+def _inverse(order: np.ndarray, resources: Resources, batch: int, heads: Range) -> Sequence[Array]:
+    places = allocate((len(heads), order.shape[2]), np.int32)
+    for head_places, head_order in zip(places, order[batch, heads.slice], strict=True):
+        for some in resources.slices(len(head_order), 8):
+            head_places[head_order[some.slice]] = np.arange(some.start, some.stop)
+    return list(places)

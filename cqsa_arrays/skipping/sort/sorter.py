@@ -1,0 +1,331 @@
+"""Groups the tokens of each head by kind, and sorts each group into the order of a k-d tree.
+
+``clouds.py`` defines the kinds. Only ordinary tokens have bounds on their scores, so only they are sorted in space.
+
+If queries see only their own segment, the tokens are first divided into *slots*: one for each segment, and after these
+one for the hidden keys of each segment. Otherwise all tokens have one slot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import NamedTuple, Protocol, cast
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.maps import allocate
+from ..inputs.file_arrays import Array, Steps, Store
+from ..inputs.reading import HAS_NAN_POINT, IS_SPECIAL, SORT_SHARE, Head, Resources, Side, read_block
+from ..inputs.visibility import Visibility
+from ..segments.token_segments import Segments
+from .clouds import HIDDEN, KINDS, ORDINARY, SPECIAL, UNDEFINED, kinds_of
+from .file_sort import FileSorter
+from .nan_values import spoiling_keys
+from .spatial_order import CELL, sort_in_space
+from .tiers import Tiers
+
+# The group of a token is its kind as a key times KINDS, plus its kind as a query. So the hidden keys come last.
+GROUPS = KINDS * KINDS
+# The two kinds of each group.
+KEY_KINDS, QUERY_KINDS = np.divmod(np.arange(GROUPS, dtype=np.uint8), KINDS)
+# The tree of a slot begins at a multiple of this, so that its nodes are whole panels and tiles too.
+SLOT_ALIGNMENT = 32 * CELL
+TOKEN_BITS = 31
+
+
+def slot_count(segments: Segments | None) -> int:
+    """Return the number of slots of a head."""
+    return 1 if segments is None or segments.are_inverse else 2 * segments.count
+
+
+def origin_of(start: int) -> int:
+    """Return the place at which the tree of a slot begins, whose first token is at ``start``."""
+    return start - start % SLOT_ALIGNMENT
+
+
+class Arrangement(NamedTuple):
+    """The sorted order of the queries or of the keys.
+
+    ``order`` (batch, heads, tokens) holds the caller's index of the token at each place. ``group_sizes`` (batch, heads,
+    slots, GROUPS) counts the tokens of each group.
+    """
+
+    order: Array
+    group_sizes: np.ndarray
+
+    @classmethod
+    def empty(cls, side: Side, slots: int, store: Store) -> Arrangement:
+        shape = side.points.shape[:3]
+        return cls(store.array(shape, np.int32), np.zeros((*shape[:2], slots, GROUPS), np.int64))
+
+    def visible_keys(self, head: Head) -> int:
+        """Return the number of keys that are not hidden."""
+        return int(self.group_sizes[head].sum(axis=0)[KEY_KINDS != HIDDEN].sum())
+
+    def kinds(self, head: Head, of_groups: np.ndarray) -> Steps:
+        """Return the kind of the token at each place. ``of_groups`` is ``KEY_KINDS`` or ``QUERY_KINDS``."""
+        sizes = self.group_sizes[head]
+        slots, groups = np.nonzero(sizes)
+        return Steps(np.append(0, sizes[slots, groups].cumsum()), of_groups[groups])
+
+    def group_ends(self, head: Head) -> np.ndarray:
+        """Return the place at which each group ends that has tokens."""
+        sizes = self.group_sizes[head]
+        return sizes[np.nonzero(sizes)].cumsum()
+
+    def slot_borders(self, head: Head) -> np.ndarray:
+        """Return the place at which each slot begins, and the end of the last."""
+        return np.append(0, self.group_sizes[head].sum(axis=1).cumsum())
+
+
+class _Parts(NamedTuple):
+    """The tokens from ``starts[i]`` up to ``stops[i]`` have the same slot, group and tier."""
+
+    slots: np.ndarray
+    groups: np.ndarray
+    starts: np.ndarray
+    stops: np.ndarray
+
+
+class Sorter(Protocol):
+    """Writes the order of one head. Its ``keys`` (int64) are given first, each with its token in the low bits."""
+
+    keys: Array
+
+    def begin(self, *, sorts_keys: bool) -> None:
+        """Read the points, and put the keys in ascending order unless they are."""
+
+    def sort_in_space(self, tree: Range, groups: Sequence[Range]) -> None:
+        """Sort some ``groups`` of places, which count from the start of the places of their ``tree``."""
+
+    def end(self) -> None: ...
+
+
+class _MemorySorter:
+    def __init__(self, side: Side, head: Head, order: Array, factors: np.ndarray, resources: Resources) -> None:
+        self.keys: Array
+        self.keys = self._entries = allocate(side.tokens, np.int64)
+        self._points = all_points(side, head, resources)
+        self._order = order
+        self._factors = factors
+        self._resources = resources
+
+    def begin(self, *, sorts_keys: bool) -> None:
+        if sorts_keys:
+            self._entries.sort()
+
+    def sort_in_space(self, tree: Range, groups: Sequence[Range]) -> None:
+        entries = self._entries[tree.slice]
+        sort_in_space(entries, self._points, groups, self._factors, self._resources, counts_from_lowest=False)
+
+    def end(self) -> None:
+        for some in self._resources.slices(len(self._entries), 8):
+            self._order[some.slice] = self._entries[some.slice] & (1 << TOKEN_BITS) - 1
+
+
+def sorts_in_memory(side: Side, room_bytes: int) -> bool:
+    """Whether the keys and points of one head fit ``room_bytes``."""
+    return side.tokens * (8 + side.point_bytes) <= room_bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class Arranger:
+    """Arranges queries and keys. If the problem ``is_square``, both share one order.
+
+    A query with a NaN coordinate may need only the first ``keys_for_nan`` visible keys, which then become special.
+    0 means that it needs all keys. Reading the inputs takes up to ``spare_bytes``. If the heads ``share_order``,
+    they have the same points and show the same queries. If it ``spills``, the orders lie in files that ``new_store``
+    makes, and a head that exceeds the spare bytes is sorted through files in ``scratch``.
+    """
+
+    queries: Side
+    keys: Side
+    visibility: Visibility
+    is_square: bool
+    keys_for_nan: int
+    factors: np.ndarray
+    resources: Resources
+    spare_bytes: int
+    segments: Segments | None
+    share_order: bool
+    spills: bool
+    new_store: Callable[[], Store]
+    scratch: str | None
+
+    def run(self) -> tuple[Arrangement, ...]:
+        """Return the arrangements of the queries and of the keys, or their common one. Raises NoSkipping."""
+        # To save memory, ``order`` holds the flags of the tokens first, then their groups, and only then the order.
+        slots = slot_count(self.segments)
+        of_queries = Arrangement.empty(self.queries, slots, self.new_store())
+        self.queries.flag_all(of_queries.order, self.resources, self.spare_bytes)
+        with_undefined = {head for head in self.queries.heads if self._mark_queries(head, of_queries.order[head])}
+
+        of_keys = Arrangement.empty(self.keys, slots, self.new_store())
+        self.keys.flag_all(of_keys.order, self.resources, self.spare_bytes)
+        for head in self.keys.heads:
+            self._mark_keys(head, of_keys.order[head], with_undefined)
+
+        if self.share_order:
+            self._share_kinds(cast(np.ndarray, of_queries.order))
+            self._share_kinds(cast(np.ndarray, of_keys.order))
+        for head in self.keys.heads:
+            groups = of_keys.order[head]
+            for some in self.resources.slices(len(groups), 8):
+                # A token that is both a query and a key has both kinds.
+                query_kinds = of_queries.order[head][some.slice] if self.is_square else 0
+                groups[some.slice] = KINDS * groups[some.slice] + query_kinds
+
+        if self.is_square:
+            del of_queries
+            self._sort(self.keys, of_keys, (KEY_KINDS == ORDINARY) | (QUERY_KINDS == ORDINARY))
+            return (of_keys,)
+        self._sort(self.queries, of_queries, QUERY_KINDS == ORDINARY)
+        self._sort(self.keys, of_keys, KEY_KINDS == ORDINARY)
+        return of_queries, of_keys
+
+    def _share_kinds(self, kinds: np.ndarray) -> None:
+        """Give all heads the same ``kinds``: special where any head has that, and hidden only where all have."""
+        for some in self.resources.slices(kinds.shape[2], kinds[:, :, 0].size):
+            of_heads = kinds[:, :, some.slice]
+            of_heads[...] = np.where((of_heads == SPECIAL).any(axis=(0, 1)), SPECIAL, of_heads.min(axis=(0, 1)))
+
+    def _mark_queries(self, head: Head, marks: Array) -> bool:
+        """Replace the flags of the queries of a ``head`` by their kinds. Return whether any is undefined."""
+        shown = self.visibility.shown_queries(head)
+        has_undefined = False
+        for some in self.resources.slices(len(marks), 8):
+            flags = marks[some.slice].astype(np.uint8)
+            is_shown = shown.within(some)
+            kinds = kinds_of(flags, is_shown)
+            if self.keys_for_nan:
+                is_undefined = is_shown & ((flags & HAS_NAN_POINT) > 0)
+                kinds[is_undefined] = UNDEFINED
+                has_undefined |= bool(is_undefined.any())
+            marks[some.slice] = kinds
+            self.resources.advance(0)
+        return has_undefined
+
+    def _mark_keys(self, head: Head, marks: Array, with_undefined: set[Head]) -> None:
+        """Replace the flags of a key ``head`` by kinds. A key is hidden only if none of its query heads sees it."""
+        entry, key_head = head
+        heads_per_key_head = self.queries.points.shape[1] // self.keys.points.shape[1]
+        query_heads = [(entry, key_head * heads_per_key_head + member) for member in range(heads_per_key_head)]
+        distinct_heads = query_heads if self.visibility.differs_by("head") else query_heads[:1]
+        visible = [self.visibility.visible_keys(query_head) for query_head in distinct_heads]
+        biases = [] if self.visibility.bias is None else list(map(self.visibility.key_bias, distinct_heads))
+        spoiling = np.zeros(0, np.intp)
+        if self.keys.allows_nan_values:
+            spoiling = np.hstack([spoiling_keys(self.keys, head, of, self.segments, self.resources) for of in visible])
+        lacking_keys = self.keys_for_nan if with_undefined.intersection(query_heads) else 0
+
+        for some in self.resources.slices(len(marks), 8):
+            flags = marks[some.slice].astype(np.uint8)
+            flags[spoiling[(spoiling >= some.start) & (spoiling < some.stop)] - some.start] |= IS_SPECIAL
+            is_shown = np.zeros(len(some), bool)
+            for number, of_head in enumerate(visible):
+                is_visible = of_head[some.slice]
+                is_shown |= is_visible
+                if biases:  # a bias of +inf or NaN sets IS_SPECIAL, the lowest bit
+                    flags |= is_visible & ~(biases[number][some.slice] < np.inf)
+            kinds = kinds_of(flags, is_shown)
+            if lacking_keys:
+                first_keys = np.flatnonzero(is_shown)[:lacking_keys]
+                kinds[first_keys] = SPECIAL
+                lacking_keys -= len(first_keys)
+            marks[some.slice] = kinds
+            self.resources.advance(0)
+
+    def _sort(self, side: Side, arrangement: Arrangement, is_ordinary: np.ndarray) -> None:
+        """Complete an ``arrangement`` whose ``order`` still holds the group of each token.
+
+        ``is_ordinary`` has a flag for each group. The flagged groups are sorted in space; the others keep their order.
+        """
+        slices = self.resources.slices(side.tokens, token_bytes=8)  # an int64 index for each token
+        sharing_sides = (self.queries, self.keys) if self.is_square else (side,)
+        classes = [sharing.classes for sharing in sharing_sides if sharing.classes is not None]
+        tiers = Tiers(classes, len(self.factors), slices) if classes else None
+        for head in side.heads:
+            if self.share_order and head != (0, 0):
+                arrangement.order[head] = arrangement.order[0, 0]
+                arrangement.group_sizes[head] = arrangement.group_sizes[0, 0]
+                continue
+            sorter = self._sorter(side, head, arrangement.order[head])
+            parts = self._listed(side, head, arrangement.order[head], tiers, sorter)
+            np.add.at(arrangement.group_sizes[head], (parts.slots, parts.groups), parts.stops - parts.starts)
+
+            is_sorted = is_ordinary[parts.groups]
+            if self._own_segments is not None:
+                is_sorted &= np.tile(self._own_segments.are_searched(head[0]), 2)[parts.slots]
+            chosen = np.flatnonzero(is_sorted)
+            borders = arrangement.slot_borders(head).tolist()
+            for slot, of_slot in groupby(chosen.tolist(), key=parts.slots.item):
+                origin = origin_of(borders[slot])
+                ranges = [Range(parts.starts.item(part) - origin, parts.stops.item(part) - origin) for part in of_slot]
+                sorter.sort_in_space(Range(origin, borders[slot + 1]), ranges)
+            sorter.end()
+            del sorter  # free its arrays before those of the next head are allocated
+
+    def _sorter(self, side: Side, head: Head, order: Array) -> Sorter:
+        sides = 1 if self.is_square else 2
+        resources = self.resources.scaled(SORT_SHARE / sides / len(side.heads))
+        if not self.spills or sorts_in_memory(side, self.spare_bytes):
+            return _MemorySorter(side, head, order, self.factors, resources)
+        return FileSorter(side, head, order, self.factors, resources, self.spare_bytes, self.scratch)
+
+    @property
+    def _own_segments(self) -> Segments | None:
+        """The segments, if queries see their own."""
+        return self.segments if slot_count(self.segments) > 1 else None
+
+    def _listed(self, side: Side, head: Head, groups: Array, tiers: Tiers | None, sorter: Sorter) -> _Parts:
+        """Let the ``sorter`` list the tokens with these ``groups``: slot by slot, then by group, then by tier."""
+        tier_count = 1 if tiers is None else tiers.count
+        slices = self.resources.slices(side.tokens, 8)
+        # A key has the number of its part in its high bits, and the token in its low bits.
+        are_ascending = True
+        last_number = 0
+        for some in slices:
+            of_tokens = groups[some.slice].astype(np.int64)
+            if self._own_segments is not None:
+                of_tokens += GROUPS * _slots(self._own_segments, side.axis, head[0], some, of_tokens)
+            if tiers is not None:
+                of_tokens = of_tokens * tier_count + tiers.at(some)
+            are_ascending = are_ascending and np.diff(of_tokens, prepend=last_number).min() >= 0
+            last_number = of_tokens[-1]
+            sorter.keys[some.slice] = of_tokens << TOKEN_BITS | np.arange(some.start, some.stop)
+            self.resources.advance(0)
+        sorter.begin(sorts_keys=not are_ascending)
+
+        found = []  # the number of each part, and its first place
+        last_number = -1
+        for some in slices:
+            of_places = sorter.keys[some.slice] >> TOKEN_BITS
+            firsts = np.flatnonzero(np.diff(of_places, prepend=last_number))
+            found.append(np.stack([of_places[firsts], firsts + some.start]))
+            last_number = of_places[-1]
+        numbers, starts = np.hstack(found)
+        slots, part_groups = np.divmod(numbers // tier_count, GROUPS)
+        return _Parts(slots, part_groups, starts, np.append(starts[1:], side.tokens))
+
+
+def _slots(segments: Segments, axis: str, entry: int, tokens: Range, groups: np.ndarray) -> np.ndarray:
+    """Return the slots of some ``tokens`` of a batch entry, which have these ``groups``."""
+    slots = segments.of_tokens(axis, entry)[tokens.slice]
+    if segments.score is not None:
+        is_special = (KEY_KINDS == SPECIAL) | (QUERY_KINDS == SPECIAL)
+        slots = np.where(is_special[groups], segments.count - 1, slots)
+    return slots + segments.count * (KEY_KINDS[groups] == HIDDEN)
+
+
+def all_points(side: Side, head: Head, resources: Resources) -> np.ndarray:
+    """Return a copy of the points (tokens, D) of a head."""
+    points = allocate(side.points.shape[2:], side.dtype)
+
+    def load(some: Range) -> None:
+        points[some.slice] = read_block(side.points, head, some, side.dtype)
+
+    resources.map(load, resources.slices(side.tokens, side.point_bytes))
+    return points
