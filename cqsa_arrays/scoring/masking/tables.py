@@ -199,6 +199,19 @@ def pairs_of_pieces(pieces: Table, ends: Table, queries: Range, keys: Range) -> 
     return int((high - low).sum())
 
 
+def diagonal_pairs(layers: Sequence[Table], rows: Range) -> int:
+    """Return how many of the ``rows`` see the key with their own number."""
+    count = 0
+    for some in slices(layers, rows):
+        (start, low, low_slope, high, high_slope), end = _pieces_within(layers, some)
+        # A flat bound crosses the diagonal. A sloped one runs beside it, and hides all of it or none.
+        start = np.maximum(start.clip(some.start), np.where(low_slope, 0, low))
+        end = np.minimum(end, np.where(high_slope, end, high))
+        is_hidden = ((low_slope > 0) & (low > 0)) | ((high_slope > 0) & (high <= 0))
+        count += int((end - start)[(start < end) & ~is_hidden].sum())
+    return count
+
+
 def shifted(table: Table, rows: int) -> Table:
     """Return the table of the rows from ``rows`` on, which are then counted from 0."""
     moved = table.copy()

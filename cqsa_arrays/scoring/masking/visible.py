@@ -20,8 +20,8 @@ from .entry_segments import MAX_SLICE_TOKENS, segments_of_tables
 from .grid import GridWindow
 from .intervals import Full, layered, piecewise
 from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline
-from .segment_ids import RunsOfIds, entry_segments_of
-from .segment_intervals import common_segments
+from .segment_ids import entry_segments_of
+from .segment_intervals import ComputedIds, computed_segments
 from .sorted_keys import keys_above, with_differences_as_intervals
 from .tables import END, NOTHING, bridged, table_of
 
@@ -213,9 +213,7 @@ def _of_comparison(name: str, a: Node, b: Node, queries: int, keys: int) -> Outl
     if name == "less":
         intervals = keys_above(a, b, queries, keys, max_steps=_MAX_TOKENS)
         return None if intervals is None else Outline(intervals, True)
-    sides = (values(side, Range(0, queries), Range(0, keys)) for side in (a, b))
-    of_query, of_key = (side.ravel().astype(np.int64, copy=False) for side in sides)
-    return common_segments(RunsOfIds.of(of_query[None]), RunsOfIds.of(of_key[None]))
+    return computed_segments(ComputedIds(a, queries), ComputedIds(b, keys))
 
 
 def _envelope(node: Node, queries: int, keys: int) -> Mask:
