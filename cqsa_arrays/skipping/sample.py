@@ -11,7 +11,6 @@ import numpy as np
 
 from ..scoring.expressions.formula import SQUARE, evaluate
 from ..scoring.expressions.tree import variables_of
-from ..scoring.masking.intervals import Window
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource
@@ -179,7 +178,7 @@ class Sample:
         """Whether the queries are the keys, and see themselves or need not."""
         if identity(self.queries.points) != identity(self.keys.points):
             return False
-        return self.by_scores or self.visibility.pairs(self.visibility.intervals.of(*head) & Window(0, 0)) > 0
+        return self.by_scores or self.visibility.own_pairs(self.visibility.intervals.of(*head)) > 0
 
     def _thresholds(self, floors: np.ndarray) -> np.ndarray:
         return np.maximum(floors - self.gap, -np.finfo(np.float64).max)

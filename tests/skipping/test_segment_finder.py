@@ -7,7 +7,9 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.condition import as_mask
+from cqsa_arrays.scoring.masking.segment_ids import RunsOfIds
 from cqsa_arrays.scoring.masking.visible import resolved
+from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping import sortability
 from cqsa_arrays.skipping.inputs.visibility import Visibility
 from cqsa_arrays.skipping.segments import finder, token_segments
@@ -102,6 +104,41 @@ def test_equal_pairs_are_counted_across_slices(monkeypatch, seed):
     intervals = resolved(mask, {"batch": 1, "head": 1, "query": len(queries), "key": len(keys)})
     pairs = finder._equal_pairs(intervals, token_segments.Segments.of_entry(queries, keys, 5))
     assert pairs == np.count_nonzero(is_visible & (queries[:, None] == keys))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_stretches_of_ids_are_guessed_and_counted_like_single_rows(monkeypatch, seed):
+    monkeypatch.setattr(token_segments, "TOKENS_AT_ONCE", 37)
+    rng = np.random.default_rng(seed)
+    ids = rng.integers(3, size=12).repeat(rng.integers(10, 40, 12))
+    tokens = np.arange(len(ids))
+    left, right = rng.integers(20, size=2).tolist()
+    differences = tokens - tokens[:, None]
+    is_visible = (ids[:, None] == ids) & ((differences < -left) | (differences > right))
+    lengths = {"batch": 1, "head": 1, "query": len(ids), "key": len(ids)}
+    intervals = resolved(cqsa.segments(ids) & ~cqsa.window(left, right), lengths)
+
+    guess = finder._first_tokens(intervals, Range(5, len(ids)), len(ids))
+    np.testing.assert_array_equal(guess, (is_visible | (differences == 0)).argmax(axis=1)[5:])
+    others = np.roll(ids, 7)
+    stretches = RunsOfIds.of(others[None])
+    pairs = finder._equal_pairs(intervals, token_segments.of_stretches(stretches, stretches))
+    assert pairs == np.count_nonzero(is_visible & (others[:, None] == others))
+
+
+def test_the_work_does_not_grow_with_the_rows_times_the_stretches(monkeypatch):
+    visits = []
+    each_place = finder._each_place
+
+    def counted(is_chosen, starts, stops):
+        visits.append((stops - starts)[is_chosen].sum())
+        return each_place(is_chosen, starts, stops)
+
+    monkeypatch.setattr(finder, "_each_place", counted)
+    tokens = 100_000
+    found = finder_of(cqsa.segments(np.arange(tokens) // 2000 % 2) & OTHERS, tokens).of_mask
+    assert (found.count, found.hides_own) == (2, True)
+    assert sum(visits) < 6 * tokens  # the 25 layers have 50 bounds in each row
 
 
 def test_ids_with_gaps_are_numbered_by_rank():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -14,7 +14,7 @@ from ...scoring.masking import tables
 from ...scoring.masking.algebra import is_listed
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition, grid_of, intervals_of, joined_by, parts_of
-from ...scoring.masking.intervals import PiecewiseMask, Window
+from ...scoring.masking.intervals import PiecewiseMask
 from ...scoring.masking.segment_ids import Segments, segments_of_tree
 from ...scoring.masking.visible import resolved
 from ...scoring.ranges import Range
@@ -241,8 +241,7 @@ class Visibility:
 
     def extent(self, intervals: Mask) -> VisibleExtent:
         """Return the rows and the keys that occur in the ``intervals`` of one head."""
-        layers = [layer.table for layer in intervals.layers if isinstance(layer, PiecewiseMask)]
-        rows, keys, _ = tables.rectangles(layers, Range(0, self.lengths["query"]))
+        rows, keys, _ = tables.rectangles(tables_of(intervals), Range(0, self.lengths["query"]))
         keys = keys.clip(0, self.lengths["key"])
         has_keys = keys[0] < keys[1]
         row_runs = tables.bridged(np.sort(rows[:, has_keys]).T, 0)
@@ -259,10 +258,19 @@ class Visibility:
         rows, keys = self.extent(intervals)
         rows_or_keys = tables.bridged(np.sort(np.concatenate([rows, keys]), axis=0), 0)
         diagonal_pairs = _length(rows) + _length(keys) - _length(rows_or_keys)
-        return self.hidden_pairs(intervals) == diagonal_pairs > 0 and self.pairs(intervals & Window(0, 0)) == 0
+        return self.hidden_pairs(intervals) == diagonal_pairs > 0 and self.own_pairs(intervals) == 0
+
+    def own_pairs(self, intervals: Mask) -> int:
+        """Return how many rows see their own key in the ``intervals`` of one head."""
+        return tables.diagonal_pairs(tables_of(intervals), Range(0, min(self.lengths["query"], self.lengths["key"])))
 
     def pairs(self, intervals: Mask) -> int:
         return intervals.pairs(Range(0, self.lengths["query"]), Range(0, self.lengths["key"]))
+
+
+def tables_of(intervals: Mask) -> list[tables.Table]:
+    """Return the table of each layer of the ``intervals`` of one head."""
+    return [layer.table for layer in cast(Sequence[PiecewiseMask], intervals.layers)]
 
 
 def _listed_intervals(mask: Mask) -> Mask:

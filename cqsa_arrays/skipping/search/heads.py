@@ -8,7 +8,6 @@ from typing import NamedTuple
 import numpy as np
 
 from ...scoring.masking.base import IntervalMask
-from ...scoring.masking.intervals import Window
 from ...scoring.ranges import Range
 from ...storage.sources.inputs import MASKS
 from ..inputs.file_arrays import Array, Store, each_piece, flat, part_of
@@ -50,7 +49,7 @@ def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, r
         keys=StoredCloud(keys, key_head, resources, visibility.shown_keys(head), visibility.key_weights(head)),
         borders=np.zeros(0, np.intp),
         layers=intervals.layers if hides_pairs else None,
-        sees_own=not hides_pairs or visibility.pairs(intervals & Window(0, 0)) == keys.tokens,
+        sees_own=not hides_pairs or visibility.own_pairs(intervals) == keys.tokens,
     )
 
 

@@ -1,12 +1,12 @@
 """Finds the segments of a call, in whichever form its mask has them.
 
-The memory for a mask grows with its pieces, its segments and their runs. The tokens are read a slice at a time.
+The memory for a mask grows with its pieces, its segments and their stretches. The tokens are read a slice at a time.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import cast
 
@@ -14,7 +14,6 @@ import numpy as np
 
 from ...scoring.masking import algebra, tables
 from ...scoring.masking.base import Mask
-from ...scoring.masking.intervals import PiecewiseMask, Window
 from ...scoring.masking.segment_ids import RunsOfIds, runs_of_layers
 from ...scoring.masking.table_parts import distinct
 from ...scoring.ranges import Range
@@ -22,15 +21,15 @@ from ...scoring.scores.score import Distance, Score
 from ...system.caches import lazy_attribute
 from ..errors import NoRoomToSkip
 from ..inputs.file_arrays import Steps
-from ..inputs.visibility import ComparedIds, Shown, Visibility
+from ..inputs.visibility import ComparedIds, Shown, Visibility, tables_of
 from .labels import Labels, labels_of
-from .token_segments import MAX_SEGMENTS, Ranks, Segments, are_few, of_runs, sizes_of, slices_for
+from .token_segments import MAX_SEGMENTS, Ranks, Segments, TokenIds, are_few, of_stretches, sizes_of, slices_for
 
 # The most memory for each token while the segments of a batch entry are found.
 FINDING_BYTES = 48
-# A mask often needs less: this much for each of its pieces, or for each run or segment that is found.
+# A mask often needs less: this much for each of its pieces, or for each stretch or segment that is found.
 _PIECE_BYTES = 512
-_RUN_BYTES = 80
+_STRETCH_BYTES = 80
 
 
 @dataclass
@@ -89,12 +88,8 @@ def _may_be_segments(visibility: Visibility) -> bool:
     if visibility.intervals.by_head:
         return False
     intervals = visibility.intervals.of(0, 0)
-    _, _, slopes = tables.rectangles(_tables_of(intervals), Range(0, visibility.lengths["query"]))
+    _, _, slopes = tables.rectangles(tables_of(intervals), Range(0, visibility.lengths["query"]))
     return not slopes.any() or _hides_diagonal(visibility, intervals)
-
-
-def _tables_of(intervals: Mask) -> list[tables.Table]:
-    return [layer.table for layer in cast(Sequence[PiecewiseMask], intervals.layers)]
 
 
 def _of_mask(visibility: Visibility, room: _Room) -> Segments | None:
@@ -119,7 +114,7 @@ def _of_mask(visibility: Visibility, room: _Room) -> Segments | None:
 def _of_entry(visibility: Visibility, entry: int, room: _Room) -> Segments | None:
     """Return the segments of one batch entry."""
     intervals = visibility.intervals.of(entry, 0)
-    room.claim(_PIECE_BYTES * sum(table.shape[1] for table in _tables_of(intervals)))
+    room.claim(_PIECE_BYTES * sum(table.shape[1] for table in tables_of(intervals)))
     if visibility.compared_ids is not None:
         guess = _compared(visibility.compared_ids, entry, visibility.lengths, room)
         return None if guess is None else _proved(guess, visibility, intervals)
@@ -142,32 +137,41 @@ def _of_entry(visibility: Visibility, entry: int, room: _Room) -> Segments | Non
 
 def _of_rectangles(intervals: Mask, lengths: Mapping[str, int]) -> Segments | None:
     """Return the segments that show exactly the pairs of the ``intervals`` of one head, if there are any."""
-    runs = runs_of_layers(intervals, lengths)
-    return None if runs is None else of_runs(*runs)
+    stretches = runs_of_layers(intervals, lengths)
+    return None if stretches is None else of_stretches(*stretches)
 
 
 def _guessed(ids_of: Callable[[Mask, Range, int], np.ndarray], intervals: Mask, tokens: int, room: _Room) -> Segments:
     """Return the segments with the ids that ``ids_of`` guesses for the rows of ``intervals``."""
 
     def blocks() -> Iterator[tuple[tuple[Range, Range], np.ndarray]]:
-        run_count = 0
+        stretch_count = 0
         for rows in slices_for(tokens, 0):
             ids = ids_of(intervals, rows, tokens)
-            run_count += 1 + int(np.count_nonzero(ids[1:] != ids[:-1]))
-            room.claim(_RUN_BYTES * run_count)
+            stretch_count += 1 + int(np.count_nonzero(ids[1:] != ids[:-1]))
+            room.claim(_STRETCH_BYTES * stretch_count)
             yield (Range(0, 1), rows), ids[None]
 
-    runs = RunsOfIds.of_blocks((1, tokens), blocks())
-    return of_runs(runs, runs)
+    stretches = RunsOfIds.of_blocks((1, tokens), blocks())
+    return of_stretches(stretches, stretches)
 
 
 def _first_tokens(intervals: Mask, rows: Range, tokens: int) -> np.ndarray:
     """Guess the segments of ``intervals`` that hide the diagonal: each is named after its first token."""
-    ids = np.arange(rows.start, rows.stop)
-    for layer in intervals.layers:
-        low, high = layer.bounds(rows).clip(0, tokens)
-        np.minimum(ids, low, out=ids, where=low < high)
-    return ids
+    (starts, stops), (low, high), slopes = tables.rectangles(tables_of(intervals), rows)
+    is_sloped = slopes.any(axis=0)
+    # Flat pieces are visited once between two borders of pieces, not for each row: there may be hundreds of layers.
+    borders = distinct(np.array([rows.start]), starts, stops)
+    first_keys = np.full(len(borders), tokens)
+    shows_keys = ~is_sloped & (high > 0)
+    for piece, place in _each_place(shows_keys, borders.searchsorted(starts), borders.searchsorted(stops)):
+        np.minimum.at(first_keys, place, low[piece])
+    ids = np.minimum(np.arange(rows.start, rows.stop), first_keys.repeat(np.diff(borders, append=rows.stop)))
+    for piece, row in _each_place(is_sloped, starts, stops):
+        row_low = low[piece] + slopes[0, piece] * (row - starts[piece])
+        row_high = high[piece] - slopes[1, piece] * (stops[piece] - 1 - row)
+        np.minimum.at(ids, row - rows.start, np.where(row_high > 0, row_low, tokens))
+    return ids.clip(0)
 
 
 def _gap_starts(intervals: Mask, rows: Range, tokens: int) -> np.ndarray:
@@ -202,7 +206,7 @@ def _compared(compared: ComparedIds, entry: int, lengths: Mapping[str, int], roo
         for some in slices_for(len(places), min(int(np.ptp(table.extremes)), MAX_SEGMENTS)):
             ids = table.at(places.start + np.arange(some.start, some.stop)).astype(np.int64)
             all_ids = distinct(all_ids, np.sort(ids))
-            room.claim(_RUN_BYTES * len(all_ids))
+            room.claim(_STRETCH_BYTES * len(all_ids))
     ranks = [Ranks(table, places, all_ids) for table, places in sides]
     segments = replace(Segments.of_entry(ranks[0], ranks[-1], len(all_ids)), are_inverse=compared.are_inverse)
     if outline is not None and _equal_pairs(outline, segments) != segments.pairs(0).sum():
@@ -216,15 +220,15 @@ def _proved(guess: Segments, visibility: Visibility, intervals: Mask) -> Segment
         return None
 
     # The pairs that the segments show among the rows and keys of the intervals.
-    row_runs, key_runs = visibility.extent(intervals)
-    row_sizes = sizes_of(guess.queries[0], guess.count, Shown(row_runs, None))
-    key_sizes = sizes_of(guess.keys[0], guess.count, Shown(key_runs, None))
+    shown_rows, shown_keys = visibility.extent(intervals)
+    row_sizes = sizes_of(guess.queries[0], guess.count, Shown(shown_rows, None))
+    key_sizes = sizes_of(guess.keys[0], guess.count, Shown(shown_keys, None))
     wanted_pairs = int(row_sizes @ key_sizes)
     if guess.are_inverse:
         wanted_pairs = int(row_sizes.sum()) * int(key_sizes.sum()) - wanted_pairs
     own_pairs = 0
     if not guess.are_inverse and guess.allow_one_order and _hides_diagonal(visibility, intervals):
-        rows_or_keys = tables.bridged(np.sort(np.concatenate([row_runs, key_runs]), axis=0), 0)
+        rows_or_keys = tables.bridged(np.sort(np.concatenate([shown_rows, shown_keys]), axis=0), 0)
         own_pairs = int(row_sizes.sum() + key_sizes.sum() - np.diff(rows_or_keys).sum())
     wanted_pairs -= own_pairs
 
@@ -240,17 +244,18 @@ def _proved(guess: Segments, visibility: Visibility, intervals: Mask) -> Segment
 
 def _hides_diagonal(visibility: Visibility, intervals: Mask) -> bool:
     lengths = visibility.lengths
-    return lengths["query"] == lengths["key"] and visibility.pairs(intervals & Window(0, 0)) == 0
+    return lengths["query"] == lengths["key"] and visibility.own_pairs(intervals) == 0
 
 
 def _equal_pairs(intervals: Mask, segments: Segments) -> int:
-    """Count the pairs of the ``intervals`` of one head whose query and key have the same segment.
+    """Count the pairs in the ``intervals`` of one head whose query and key are in the same segment.
 
-    A row has the keys of its segment below its upper bounds, less those below its lower bounds. Each slice of keys
-    counts them for the bounds that lie in it.
+    For a row, that is the keys of its segment below its upper bounds, minus those below its lower bounds. The keys are
+    read in slices, and each slice counts for the bounds that lie in it.
     """
-    queries, keys = segments.queries[0], segments.keys[0]
-    rows, (low, high), slopes = tables.rectangles(_tables_of(intervals), Range(0, len(queries)))
+    queries = segments.queries[0]
+    keys = segments.keys[0]
+    rows, (low, high), slopes = tables.rectangles(tables_of(intervals), Range(0, len(queries)))
     # Each piece has two bounds, which lie at ``offsets + slopes * row``.
     offsets = np.concatenate([low - slopes[0] * rows[0], high - slopes[1] * (rows[1] - 1)])
     slopes = slopes.ravel()
@@ -266,19 +271,47 @@ def _equal_pairs(intervals: Mask, segments: Segments) -> int:
         # The rows whose bounds are above the start of the slice, but not above its stop. The last slice has no stop.
         borders = np.array([[some.start], [some.stop if some.stop < len(keys) else 2 * tables.END]])
         first, last = np.where(slopes, borders + 1 - offsets, np.where(offsets > borders, 0, stops)).clip(starts, stops)
-        bounds = np.flatnonzero(first < last)
-        if not len(bounds):
+        if not (first < last).any():
             continue
         # With the segments laid end to end, each with room for the slice, a search counts the keys below a bound.
         places = np.sort(ids * np.int64(len(some)) + np.arange(len(some)))
         shifts = totals - sizes.cumsum()
-        ends = (last - first)[bounds].cumsum()
-        of_items = Steps(np.append(0, ends), np.arange(len(bounds)))
-        for items in slices_for(len(of_items), 0):
-            numbers = of_items[items.slice]
-            bound = bounds[numbers]
-            row = np.arange(items.start, items.stop) - ends[numbers] + last[bound]
+        for bound, row, row_counts in _equal_rows(queries, first, last, is_sloped=slopes > 0):
             own = queries.take(row)
             key = np.minimum(offsets[bound] + slopes[bound] * row, some.stop) - some.start
-            pairs += int(signs[bound] @ (shifts[own] + places.searchsorted(own * np.int64(len(some)) + key)))
+            keys_below = shifts[own] + places.searchsorted(own * np.int64(len(some)) + key)
+            pairs += int((signs[bound] * row_counts) @ keys_below)
     return pairs
+
+
+def _equal_rows(
+    queries: TokenIds, first: np.ndarray, last: np.ndarray, *, is_sloped: np.ndarray
+) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray | int]]:
+    """Group the rows from ``first[i]`` up to ``last[i]`` of each bound i, where they count the same keys.
+
+    Yield batches of groups: the number of the bound, the first row, and the number of rows. A flat bound has a group
+    for each stretch of one segment, so the time does not grow with the rows times the layers of the mask.
+    """
+    by_rows = first < last
+    if isinstance(queries, Steps):
+        by_stretches = by_rows & ~is_sloped
+        by_rows &= is_sloped
+        borders = queries.borders
+        first_stretches = borders.searchsorted(first, "right") - 1
+        for bound, stretch in _each_place(by_stretches, first_stretches, borders.searchsorted(last)):
+            start = np.maximum(borders[stretch], first[bound])
+            yield bound, start, np.minimum(borders[stretch + 1], last[bound]) - start
+    for bound, row in _each_place(by_rows, first, last):
+        yield bound, row, 1
+
+
+def _each_place(
+    is_chosen: np.ndarray, starts: np.ndarray, stops: np.ndarray
+) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yield in batches each chosen i, with each of the places from ``starts[i]`` up to ``stops[i]``."""
+    chosen = np.flatnonzero(is_chosen)
+    ends = (stops - starts)[chosen].cumsum()
+    of_items = Steps(np.append(0, ends), np.arange(len(chosen)))
+    for items in slices_for(len(of_items), 0):
+        numbers = of_items[items.slice]
+        yield chosen[numbers], np.arange(items.start, items.stop) - ends[numbers] + stops[chosen[numbers]]

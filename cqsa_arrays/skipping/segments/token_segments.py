@@ -146,16 +146,16 @@ class HiddenSegments(NamedTuple):
         return (self.keys.take(places, mode="clip") == self.queries.take(rows)[:, None]) | (places >= len(self.keys))
 
 
-def of_runs(queries: RunsOfIds, keys: RunsOfIds) -> Segments:
-    """Return the segments of one batch entry with these ids."""
+def of_stretches(queries: RunsOfIds, keys: RunsOfIds) -> Segments:
+    """Return the segments of one batch entry. A *stretch* is a range of consecutive tokens with one id."""
     sides = [queries] if keys is queries else [queries, keys]
-    ids = distinct(*(runs.ids for runs in sides))
+    ids = distinct(*(side.ids for side in sides))
     ranks: list[TokenIds] = []
-    for runs in sides:
-        ranked = runs._replace(ids=ids.searchsorted(runs.ids).astype(np.int32))
-        tokens = runs.shape[1]
+    for side in sides:
+        ranked = side._replace(ids=ids.searchsorted(side.ids).astype(np.int32))
+        tokens = side.shape[1]
         are_long = ranked.starts.nbytes + ranked.ids.nbytes < ID_BYTES * tokens
-        ranks.append(Steps(np.append(runs.starts, tokens), ranked.ids) if are_long else ranked.array().ravel())
+        ranks.append(Steps(np.append(side.starts, tokens), ranked.ids) if are_long else ranked.array().ravel())
     return Segments.of_entry(ranks[0], ranks[-1], len(ids))
 
 
