@@ -23,7 +23,7 @@ from ..planner.protocols import Scored
 from ..skipping.earlier_verdicts import pass_for
 from ..skipping.errors import NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance
-from ..skipping.inputs.scratch import ScratchFile
+from ..skipping.inputs.scratch import ScratchFile, closing_files_on_error
 from ..skipping.point_pass import PointPass
 from ..skipping.search.search_settings import SORTED
 from ..skipping.verdict import Verdict
@@ -118,14 +118,15 @@ def skipping(job: Job, check: Check = never_stop) -> Iterator[Job]:
     job = replace(job, advance=advance)
     decided = job
     try:
-        if record is None and is_large(job) and not _output_exists(job):
-            decided = _run_first_pass(job, bar)
-            record = _unfinished_record(job)  # another process may have begun the job meanwhile
-        if record is not None and not (_agrees(decided, record) or begins_afresh(_folder(job), record)):
-            decided = job  # frees the sorted inputs
-            decided = _as_recorded(job, record)
-        bar.close()
-        yield decided
+        with closing_files_on_error():
+            if record is None and is_large(job) and not _output_exists(job):
+                decided = _run_first_pass(job, bar)
+                record = _unfinished_record(job)  # another process may have begun the job meanwhile
+            if record is not None and not (_agrees(decided, record) or begins_afresh(_folder(job), record)):
+                decided = job  # frees the sorted inputs
+                decided = _as_recorded(job, record)
+            bar.close()
+            yield decided
     finally:
         bar.close()
         if job.attention.bias is None:

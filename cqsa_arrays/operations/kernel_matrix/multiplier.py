@@ -17,6 +17,7 @@ from ...calls.skipping import skipping, with_verdict
 from ...engine import make_ready
 from ...scoring.ranges import Range
 from ...scoring.scores.score import table_bytes
+from ...skipping.inputs.scratch import closing_files_on_error
 from ...skipping.verdict import NORMALIZER, Relevance, Verdict
 from ...storage import ArraySink, Layout, Output, TokenSource, copy_elements
 from ...storage.base.dtypes import block_rows
@@ -125,7 +126,7 @@ class Multiplier:
         product = np.empty((rows.shape[2], v.shape[1]), rows.dtype)
         began = time.monotonic()
         start = 0
-        with recorded(self._checked.request.options.trace):
+        with recorded(self._checked.request.options.trace), closing_files_on_error():
             while start < v.shape[1]:
                 job, columns = self._widest_plan(v.shape[1] - start)
                 some = slice(start, start + columns.shape[3])

@@ -22,6 +22,7 @@ from ...calls.request import LongCall, Pass
 from ...calls.score_faults import nan_score_advice
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
+from ...skipping.inputs.scratch import closing_files_on_error
 from ...storage import converted
 from ...storage.sources.inputs import Inputs
 from ...system.cupy_internals import is_out_of_memory
@@ -55,6 +56,7 @@ class Products:
     Raises BudgetError, DeviceError or StorageError.
     """
 
+    @closing_files_on_error()
     def __init__(self, checked: Pass) -> None:
         request = checked.request
         budget = resolve_budget(request.memory, request.options, None, checked.gpus)
@@ -177,6 +179,7 @@ class Products:
             placed = sys.modules["cupy"].asarray(v) if is_cupy(earlier) else v
         return to_host(self._product(multiplier, placed))
 
+    @closing_files_on_error()
     def _product_of_rows(self, variant: _Variant, rows: np.ndarray, v: np.ndarray) -> np.ndarray:
         """Return the flagged ``rows`` of the product, without skipping any entry that matters for this ``v``."""
         terms = self._term_products.get(variant)

@@ -6,6 +6,8 @@ import os
 import tempfile
 import weakref
 from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 import numpy as np
 
@@ -23,6 +25,29 @@ from ...system.units import format_bytes
 # Rows that are converted, or whose target has gaps, pass through a buffer of this size, or of one row.
 STAGE_BYTES = 256 << 10
 _NO_ROOM_REMEDY = "Choose a directory with room for the sorted arrays."
+# The files that an error would close. The set is weak, so that a file which is dropped frees its space at once.
+_files_to_close: ContextVar[weakref.WeakSet[ScratchFile] | None] = ContextVar("scratch files", default=None)
+
+
+@contextmanager
+def closing_files_on_error() -> Iterator[None]:
+    """If the block raises, close every ``ScratchFile`` that this thread has made within it.
+
+    The frames of the exception would keep them open, and a notebook keeps its last exception.
+    """
+    outer_files = _files_to_close.get()
+    files: weakref.WeakSet[ScratchFile] = weakref.WeakSet()
+    token = _files_to_close.set(files)
+    try:
+        yield
+    except BaseException:
+        for file in list(files):
+            file.close()
+        raise
+    finally:
+        _files_to_close.reset(token)
+    if outer_files is not None:
+        outer_files.update(files)
 
 
 def _remedy_for(cause: BaseException | None) -> str:
@@ -40,10 +65,21 @@ def has_folder(directory: str | None) -> bool:
 
 
 class ScratchFile:
-    """A file in ``directory``, created at first use and deleted with this object. Its methods raise StorageError."""
+    """A file in ``directory`` that is created at first use. Its methods raise StorageError.
+
+    It is deleted by ``close``, or else with this object.
+    """
 
     def __init__(self, directory: str | None) -> None:
         self._directory = directory
+        files = _files_to_close.get()
+        if files is not None:
+            files.add(self)
+
+    def close(self) -> None:
+        if "raw" in vars(self):
+            self.raw.close()
+            self.raw.descriptor = -1  # a late read or write must fail, not reach another file with the same number
 
     @lazy_attribute
     def raw(self) -> RawFile:
