@@ -44,11 +44,13 @@ class _Pairs(NamedTuple):
 class Sample:
     """Predicts the result of a search from ``SAMPLE_POINTS`` keys and half as many queries of a head.
 
-    The boxes of a search overstate the distance of the nearest key. The sample assumes that they do so by ``looseness``
-    times the spacing of the keys, or times that distance itself if it is smaller. The caller chooses this factor: the
-    larger it is, the less likely a search seems to pay. If the sample ``is_cautious``, it counts only keys that
-    are far beyond the reach of a query. A sample ``by_scores`` does not ask whether bounds can prove what it finds.
-    If there are ``segments``, it is taken from a typical one, because no pair between them can be saved.
+    A search uses boxes, which overstate the distance of the nearest key. The sample assumes an excess of ``looseness``
+    times the spacing of the keys, or times that distance if it is smaller. The larger the looseness, the less likely a
+    search seems to pay.
+
+    If the sample ``is_cautious``, it counts only keys that lie far beyond the reach of a query. With ``by_scores``, it
+    judges by the scores themselves, whether or not bounds can prove that they are low. If there are ``segments``, it is
+    taken from a typical one, because the pairs between segments are not computed anyway.
     """
 
     queries: Side
@@ -175,7 +177,7 @@ class Sample:
         return np.count_nonzero(is_far) / finite_pairs
 
     def _may_rest_on_own_keys(self, head: Head) -> bool:
-        """Whether the queries are the keys, and see themselves or need not."""
+        """Whether a query's own key can give its floor: q is k, and the mask shows that pair or is ignored."""
         if identity(self.queries.points) != identity(self.keys.points):
             return False
         return self.by_scores or self.visibility.own_pairs(self.visibility.intervals.of(*head)) > 0
@@ -198,7 +200,7 @@ class Sample:
         return key_places, query_places
 
     def _tokens_to_sample(self, axis: str, head: Head, runs: np.ndarray, steps: np.ndarray) -> np.ndarray:
-        """Return the tokens at some of ``2 * SAMPLE_POINTS`` even ``steps`` through a typical segment, or ``runs``."""
+        """Return the tokens at ``steps / (2 * SAMPLE_POINTS)`` of the way through a typical segment or the ``runs``."""
         count = sum(map(len, self._typical_tokens(axis, head)))
         if not count:
             return runs[0, 0] + steps * int(runs[-1, 1] - runs[0, 0]) // (2 * SAMPLE_POINTS)

@@ -14,7 +14,7 @@ from ..scoring.scores.bias import DistanceBias
 
 # The reach of rows that skip nothing.
 UNBOUNDED = -1
-# The relative room for the rounding of biases, which are float32: the error of 256 roundings.
+# The relative margin for the rounding of biases, which are float32. It equals 256 rounding errors.
 BIAS_SLACK = 2**-16
 
 
@@ -52,7 +52,8 @@ def narrow_layer(
 def _cut_pieces(layer: PiecewiseMask, borders: np.ndarray, bias: DistanceBias, rows: int, keys: int) -> _Pieces:
     """Return the pieces of a ``layer``, cut so that the window has straight bounds in each.
 
-    Its bounds jump where a block of rows begins, and bend where the rows pass a constant end of their interval.
+    The window's bounds jump where a block of rows begins. They bend where the window reaches a constant end of the
+    interval of keys.
     """
     existing_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T  # one piece, in which every row sees all keys
     table = tables.common(layer.table, existing_keys)

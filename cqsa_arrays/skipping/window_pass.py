@@ -1,6 +1,6 @@
 """The first pass for products under a bias that falls with the distance of tokens, such as ALiBi.
 
-Only the keys in a window matter. Its *reach* is how many tokens farther away than the nearest visible key they lie.
+Only the keys in a window matter. They lie at most *reach* tokens farther from the query than its nearest visible key.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from .window_masks import BIAS_SLACK, UNBOUNDED, narrow_layer
 PRODUCT_SLACK = 1 + 2**-6
 # Larger products count as unbounded. That leaves a wide margin below 3e38, where a kernel overflows in float32.
 MAX_PRODUCT = 1e30
-# The room for the rounding of scores and of their bounds, in units of a score.
+# The margin for the rounding of scores and of their bounds, in units of a score.
 SCORE_MARGIN = 1
 # Blocks whose norms differ by at most this factor would get similar windows, so they share one.
 EVEN_NORM_RATIO = 2
@@ -58,7 +58,8 @@ def _block_tokens(tokens: int) -> int:
 class _Keys(NamedTuple):
     """The ``intervals`` that hold the visible pairs, and two numbers that widen the window of each (entry, head).
 
-    A row finds the keys that it needs within ``spans`` tokens. The weights of the keys differ by at most ``spreads``.
+    Any ``spans`` consecutive keys include as many visible keys as a row needs. The weights of the keys differ by at
+    most ``spreads``.
     """
 
     intervals: Mask
@@ -305,7 +306,7 @@ class WindowPass(FirstPass):
 
 
 def _touched_blocks(runs: Sequence[Range], tokens: int) -> np.ndarray:
-    """Return a flag for each of the blocks of so many ``tokens``, which says whether one of the ``runs`` meets it."""
+    """Return for each of the ``blocks_of(tokens)`` whether it overlaps any of the ``runs``."""
     block_tokens = _block_tokens(tokens)
     is_touched = np.zeros(ceil_div(tokens, block_tokens), bool)
     for run in runs:

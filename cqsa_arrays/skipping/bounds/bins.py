@@ -16,14 +16,17 @@ SAMPLE_ENTRIES = 1 << 13
 GOLDEN_RATIO = 1.618033988749895
 # Bins are at most this fine: 2**MANTISSA_BITS for each power of 2.
 MANTISSA_BITS = 4
-# One in this many edges is a quantile. Those suit numbers that are no sizes, such as logarithms.
+# One in this many edges is a quantile. Quantiles suit entries that are not sizes, such as logarithms.
 QUANTILE_STEP = 4
 # These edges give -inf, 0, inf and NaN a bin each. NumPy sorts NaN last.
 SPECIAL_EDGES = (-np.finfo(np.float64).max, 0.0, np.finfo(np.float64).smallest_subnormal, np.inf, np.nan)
 
 
 class Bins(NamedTuple):
-    """The bin ``of_tokens``, as uint8, and for each bin the bounds of its ``entries`` and their ``counts``."""
+    """``of_tokens`` (uint8) has the bin of each token. ``entries`` bounds the numbers of each bin.
+
+    ``counts`` has the number of tokens in each bin.
+    """
 
     of_tokens: np.ndarray
     entries: Enclosure
@@ -65,7 +68,10 @@ def bins_of(numbers: np.ndarray, count: int) -> Bins:
 
 
 def _edges(numbers: np.ndarray, count: int) -> np.ndarray:
-    """Return the ascending numbers at which bins begin. Most bins span one ratio, however few entries they hold."""
+    """Return the ascending numbers at which bins begin.
+
+    Most bins have the same ratio of their two ends, however few entries they hold.
+    """
     places = np.arange(SAMPLE_ENTRIES) * GOLDEN_RATIO % 1 * len(numbers)  # a stride may miss a periodic pattern
     sample = np.sort(numbers[places.astype(np.intp)])
     sample = sample[np.isfinite(sample)]

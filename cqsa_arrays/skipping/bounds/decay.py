@@ -50,10 +50,12 @@ class DistanceRounding(NamedTuple):
 
 
 class Decay(ABC):
-    """Bounds on the score of one head, without a bias. A NaN among the ``squares`` has the floor -inf.
+    """Bounds on the score of one head as a function of the squared distance, without a bias.
 
-    ``BuiltInDecay`` and ``FormulaDecay``, below, hold for all tokens. A ``TableDecay`` holds only for the classes that
-    were passed to ``between``; see ``token_tables.py``.
+    A *floor* is a lower bound on a score, and a *ceiling* is an upper bound. The floor at a distance of NaN is -inf.
+
+    ``BuiltInDecay`` and ``FormulaDecay`` hold for all tokens. A ``TableDecay`` holds only for the classes that were
+    passed to ``between``; see ``token_tables.py``.
     """
 
     # Whether a nearer key never has a lower score.
@@ -97,7 +99,7 @@ class Decay(ABC):
         return squares > self.reach(scores)
 
     def merit(self, squares: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
-        """Rank groups of keys at these squared distances, with these largest ``weights``. The highest seems best."""
+        """Rank groups of keys by their squared distances and their largest ``weights``. Higher is better."""
         return -squares if weights is None else self.floor_at(squares) + weights
 
 
@@ -186,8 +188,8 @@ class _Pieces(NamedTuple):
 def _pieces(node: Node, head: int, top: int, rounding: DistanceRounding) -> _Pieces:
     """Bound a formula up to the squared distance ``2**top``.
 
-    The pieces begin at the smallest normal number. One distant point, such as a fill value, may set ``top``, so that
-    says nothing about the distances at which the formula falls.
+    The pieces cover everything from the smallest normal number on. A single distant point, such as a fill value, may
+    set ``top``, so the formula may fall at far smaller distances.
     """
     exponent_bias = 1023  # the bias of the exponent of float64
     bits = PIECE_BITS[rounding.dtype]
@@ -221,7 +223,7 @@ def decay_of(score: Distance, head: int, limit: float, rounding: DistanceRoundin
 
 @np.errstate(all="ignore")
 def nan_has_no_weight(score: Distance, heads: int) -> bool:
-    """Whether a distance of NaN has the score NaN or -inf. The number of such keys then changes no sum."""
+    """Whether a distance of NaN gives the score NaN or -inf. If so, one such pair has the same effect as many."""
     if variables_of(score.node) & {"query", "key"}:
         at_nan = _value_at_nan(score.node)
         return at_nan is not None and not at_nan > -np.inf

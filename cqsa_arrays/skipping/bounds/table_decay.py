@@ -16,9 +16,11 @@ from .table_pieces import Pieces, steps_of
 
 
 class Classes(NamedTuple):
-    """The class ``of_tokens``, as uint8, the ``typical`` class, and the distance that each class ``reaches``.
+    """The classes of the tokens of one side.
 
-    The reaches are estimates, for typical tokens on the other side. A token whose reach is infinite is special.
+    ``of_tokens`` (uint8) has the class of each token, and ``typical`` is the class of the median entry. ``reaches``
+    estimates for each class how far its scores matter, against a typical token of the other side. A token with an
+    infinite reach is special.
     """
 
     of_tokens: np.ndarray
@@ -85,7 +87,7 @@ class TableDecay(Decay):
             best_floors=best_floors,
             ceilings=ceilings.reshape(len(ceilings), -1),
             reaches=np.concatenate([[-1], pieces.starts[1 : len(ceilings)], [np.inf]]),
-            highest=float(max(ordinary_ceiling, best_floors.max())),  # a floor may rest on a special key
+            highest=float(max(ordinary_ceiling, best_floors.max())),  # a special key may give a floor
             key_classes=len(keys.reaches),
             queries=queries.typical,
             keys=keys.typical,

@@ -1,7 +1,7 @@
 """Bounds on a formula with tables, for each pair of bins and each *piece*: a range of squared distances.
 
-Fine pieces at all distances, as ``decay.py`` has them, would take too long for all pairs of bins. So the pieces begin
-wide, and only those are split in which some score falls.
+``decay.py`` uses narrow pieces at all distances, which would take too long for all pairs of bins. Here the pieces start
+wide, and a piece is split only if a score falls in it.
 """
 
 from __future__ import annotations
@@ -21,15 +21,18 @@ STEP_BITS = 3
 OCTAVE_STEPS = 1 << STEP_BITS
 _SHIFT = np.finfo(np.float64).nmant - STEP_BITS
 _EXPONENT_BIAS = 1023
-# A bound *bends* at an edge if its jump there differs by more than this from the one before. A power of the distance
-# has equal jumps from the smallest numbers to the largest, and would use up the splits.
+# A bound *bends* at an edge if its jump there differs from the jump before by more than this. Only pieces with a bend
+# are split: the logarithm of a power of the distance jumps equally at every edge, and would use up all splits.
 MAX_STRAIGHT_CHANGE = 1.0
-# Fine pieces reach this far to both sides of a focus: 1,000 times the distance.
+# Narrow pieces extend this far on both sides of a focus, which is a factor of 1,000 in distance.
 FOCUS_STEPS = 20 * OCTAVE_STEPS
 
 
 class _Split(NamedTuple):
-    """Up to ``most`` pieces of ``steps`` are split into ``parts``, unless all their scores have fallen by ``depth``."""
+    """One round of splitting: at most ``most`` pieces that are ``steps`` wide are each split into ``parts``.
+
+    A piece stays whole if all its scores lie more than ``depth`` below their peak.
+    """
 
     steps: int
     parts: int
@@ -37,7 +40,8 @@ class _Split(NamedTuple):
     most: int
 
 
-# First into octaves, as far as any query may lie from its keys. Then into steps, as far as most queries do.
+# The first round splits into octaves, up to any distance that a query may have from its nearest keys. The second splits
+# into steps, up to the distances that most queries have.
 _SPLITS = (
     _Split(steps=16 * OCTAVE_STEPS, parts=16, depth=2.0**40, most=8),
     _Split(steps=OCTAVE_STEPS, parts=OCTAVE_STEPS, depth=2.0**14, most=48),
@@ -114,12 +118,12 @@ def _are_around(pieces: Pieces, square: float) -> np.ndarray:
 
 
 def _are_steep(pieces: Pieces, split: _Split) -> np.ndarray:
-    """Return which pieces lie beside an edge at which a bound that still matters bends."""
+    """Return which pieces are next to an edge at which a bound bends. Bounds far below their peak do not count."""
     bends = _bends(pieces.floors) | _bends(pieces.ceilings)
     # A ceiling is infinite where a formula overflows, long after it has fallen.
     highest = np.where(pieces.ceilings < np.inf, pieces.ceilings, pieces.floors)
     matters = highest > pieces.floors.max(axis=0) - split.depth
-    # Before it has fallen, a ceiling is infinite where the bounds cannot rule out NaN. Narrower pieces can.
+    # Between the peak and the fall, an infinite ceiling means that the bounds allow NaN. Narrower pieces may not.
     is_past_peak = np.arange(len(highest))[:, None] >= pieces.floors.argmax(axis=0)
     has_fallen = np.logical_or.accumulate(is_past_peak & ~matters & (pieces.ceilings < np.inf))
     matters |= (pieces.ceilings == np.inf) & is_past_peak & ~has_fallen & has_fallen[-1]

@@ -98,8 +98,8 @@ def with_tokens(score: Score, queries: np.ndarray, keys: np.ndarray) -> Score:
 class TokenTables:
     """The ``tables`` of the ``score``, by their index. Nothing is computed until it is needed.
 
-    For ``top_k``, any difference of scores matters, so a formula has no scale. ``neighbour_square`` then estimates the
-    squared distance of the last neighbour, around which the bounds must be close.
+    ``top_k`` only ranks scores, so they do not tell at which distances the bounds must be tight. ``neighbour_square``
+    then estimates the squared distance of the k-th neighbour, and the bounds are tight around it.
     """
 
     score: Score
@@ -136,9 +136,10 @@ class TokenTables:
 
     @np.errstate(all="ignore")
     def own_floors(self, tokens: np.ndarray) -> np.ndarray:
-        """Return lower bounds on the score of each of the ``tokens`` with itself, or -inf where those of its bins do.
+        """Return a lower bound on the score of each of the ``tokens`` with itself; -inf if its class has tight bounds.
 
-        Bins cannot tell that two entries are equal, which a formula that compares them may ask.
+        A formula may test two entries for equality, as with labels. The bounds of bins cannot decide that test, so they
+        are loose.
         """
         floors = np.full(len(tokens), -np.inf)
         if len(self.tables) < 2:
@@ -182,7 +183,8 @@ class TokenTables:
         focus = None if self.neighbour_square is None else self.neighbour_square()
         pieces = pieces_of(self.score.node, variables, pairs.size, self.rounding, focus)
 
-        # Each side is judged beside a typical token of the other. Entries such as 0 or NaN are none, however common.
+        # Find the reaches of each side against a typical token of the other side. An entry whose score never falls,
+        # such as 0 or NaN, is not typical, however common it is.
         thresholds = _usual_thresholds(pieces, focus)
         falls = np.isfinite(_reaches(pieces, thresholds))[pairs]
         typical_query = _middle(of_queries.counts, falls.any(axis=1))
@@ -227,10 +229,10 @@ def _reaches(pieces: Pieces, thresholds: np.ndarray | float) -> np.ndarray:
 
 
 def _as_classes(bins: Bins, typical_bin: int, pieces: Pieces, threshold: float) -> tuple[Classes, np.ndarray]:
-    """Return the classes of ``bins``, which have these bounds, and the bin of each class.
+    """Return the classes of ``bins``, whose bounds are the ``pieces``, and the bin of each class.
 
-    A class reaches as far as its scores attain the ``threshold``. To save memory, the classes of the tokens overwrite
-    their bins.
+    The reach of a class is the distance at which its scores fall below the ``threshold``. To save memory, the classes
+    overwrite ``bins.of_tokens``.
     """
     peaks = pieces.floors.max(axis=0)
     reaches = _reaches(pieces, threshold)

@@ -19,7 +19,7 @@ PIECE_TOKENS = 1 << 15
 
 
 class Pieces:
-    """A ``Vector`` whose entries are ``read`` in pieces of ``size``. Threads keep and share their last pieces."""
+    """A ``Vector`` that is ``read`` in pieces of ``size``. Each thread keeps its last piece, which others may use."""
 
     def __init__(self, length: int, dtype: str, read: Callable[[Range], np.ndarray], size: int = PIECE_TOKENS) -> None:
         self._length = length

@@ -1,4 +1,4 @@
-"""Turns the keys that booleans or a bias of -inf hide into intervals, for windows."""
+"""Finds intervals without the long stretches of keys that booleans or a bias of -inf hide."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from ...scoring.masking.base import ANY, Mask
 from ...scoring.masking.intervals import Full
 from ...scoring.masking.patterns import of_intervals
 
-# A run of at least this many hidden keys is padding.
+# At least this many consecutive hidden keys are *padding*.
 MIN_PADDING_KEYS = 256
-# At most this many runs of padding between visible keys are cut out, the longest first.
+# At most this many stretches of padding between visible keys are cut out, the longest first.
 MAX_CUTS = 3
 # The memory of ``unpadded`` for each key.
 KEY_BYTES = 32

@@ -53,7 +53,7 @@ class _Sizes(NamedTuple):
 
     @np.errstate(over="ignore")
     def are_ordinary(self) -> bool:
-        """Whether no vector can be special. The limit is half of that of the flags, as room for rounding."""
+        """Whether no vector can be special. The limit is half of that in ``reading.py``, as a margin for rounding."""
         return self.are_finite and bool(np.square(self.largest).sum() < np.finfo(self.largest.dtype).max / 32)
 
 
@@ -77,7 +77,7 @@ class Values:
 
     @lazy_attribute
     def scan(self) -> ValueScan:
-        """Reads all values, once. Those of keys that no query of their heads sees do not count."""
+        """The result of reading all values. A key does not count if no query of its heads sees it."""
         batch, key_heads, _, _ = self.source.shape
         spread_bits = np.zeros((batch, key_heads))
         are_ordinary = True

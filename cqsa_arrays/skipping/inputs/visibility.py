@@ -33,16 +33,17 @@ _FIRST = Range(0, 1)
 
 
 class VisibleExtent(NamedTuple):
-    """The runs (n, 2) of the ``rows`` that may see a key, and of the ``keys`` that some row sees."""
+    """The ranges (n, 2) of the ``rows`` that may see a key, and of the ``keys`` that some row sees."""
 
     rows: np.ndarray
     keys: np.ndarray
 
 
 class Shown(NamedTuple):
-    """The tokens of a head that occur in visible pairs: those in the sorted ``runs`` (n, 2) whose ``flags`` are set.
+    """The tokens of a head that occur in visible pairs: those in the sorted ranges ``runs`` whose ``flags`` are set.
 
-    Without flags, all tokens of the runs are shown. Keep it during a loop, because its flags keep decoded chunks.
+    ``runs`` has the shape (n, 2). Without flags, all its tokens are shown. Reuse one instance throughout a loop,
+    because its flags cache decoded chunks.
     """
 
     runs: np.ndarray
@@ -59,9 +60,9 @@ class Shown(NamedTuple):
 
 
 class ComparedIds(NamedTuple):
-    """A condition that shows the pairs whose ``ids`` are equal, or the others if they ``are_inverse``.
+    """A condition that compares ids: it shows the pairs whose ``ids`` are equal, or all others if ``are_inverse``.
 
-    The inverse also shows the pairs outside of any ``outline``, and only those if it has no ids.
+    An inverse with an ``outline`` hides only pairs within that mask. Without ids, it hides all of those.
     """
 
     ids: Segments | None

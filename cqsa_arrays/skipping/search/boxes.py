@@ -27,14 +27,14 @@ from ..sort.clouds import ORDINARY, SPECIAL, Cloud, classes_at
 MAX_NODES = 256
 # Counts of keys are capped, so that the sum of two fits int32.
 MAX_COUNT = 2**30 - 1
-# A tree has two nodes and one plane for each leaf. Their flags, counts and classes take 14 bytes,
-# and the plane at most 16.
+# For each of its leaves, a tree has two nodes and one splitting plane. The flags, counts and classes of the nodes take
+# 14 bytes, and the plane at most 16.
 LEAF_BYTES = 32
-# The lightest and the heaviest weight of these two nodes, in float64.
+# The smallest and the largest weights of those two nodes, in float64.
 LEAF_WEIGHT_BYTES = 32
 # The narrowest class of a node without ordinary keys.
 NO_CLASS = 255
-# The first segment of such a node. Its last one is the negative of this.
+# The ``first_segment`` of a node without ordinary keys. Its ``last_segment`` is the negative of this.
 NO_SEGMENT = 2**31 - 1
 
 
@@ -58,14 +58,14 @@ class Level(NamedTuple):
     last_segment: Array | None = None
 
     def lie_within(self, nodes: np.ndarray, segments: np.ndarray) -> np.ndarray:
-        """Return whether all ordinary keys of the ``nodes`` belong to their entries of ``segments``."""
+        """Return whether all ordinary keys of ``nodes[i]`` are in the segment ``segments[i]``."""
         assert self.first_segment is not None
         assert self.last_segment is not None
         begins_there = self.first_segment.take(nodes, mode="clip") == segments
         return begins_there & (self.last_segment.take(nodes, mode="clip") == segments)
 
     def lie_outside(self, nodes: np.ndarray, segments: np.ndarray) -> np.ndarray:
-        """Return whether the ``nodes`` are known to have no ordinary key of their entries of ``segments``."""
+        """Return whether ``nodes[i]`` is known to have no ordinary key in the segment ``segments[i]``."""
         assert self.first_segment is not None
         assert self.last_segment is not None
         return (segments < self.first_segment.take(nodes)) | (segments > self.last_segment.take(nodes))
@@ -237,10 +237,10 @@ class Tree:
     def best_nodes(
         self, points: np.ndarray, level: int, width: int, merit: Merit, segments: np.ndarray | None
     ) -> np.ndarray:
-        """Return distinct nodes (n, width) of ``level`` for the ``points`` (D, n), the best first, by a beam search.
+        """Return the best distinct nodes (n, width) of ``level`` for the ``points`` (D, n), by a beam search.
 
-        Ties of the ``merit`` go to the nearer node. The last nodes of a row may be empty, or lie beyond the end of the
-        level. A node that lies within a point's entry of ``segments`` counts as empty.
+        The best node comes first, and the nearer one wins a tie of the ``merit``. The last nodes of a row may be empty,
+        or lie beyond the end of the level. A node counts as empty for point i if all its keys are in ``segments[i]``.
         """
         opposite = np.concatenate([-points, points])[..., None]
         nodes = np.zeros((points.shape[1], 1), np.intp)

@@ -37,13 +37,13 @@ class _Probes(NamedTuple):
 
 @dataclass(frozen=True)
 class Floors:
-    """Finds ``rank`` visible keys for each row in given nodes, and bounds their scores, ``weights`` included.
+    """Computes the floor of each row from ``rank`` visible keys in given nodes, including their ``weights``.
 
-    ``layers`` say which keys a row sees; None means all. If the points of the ``keys`` (n, D) are given, they are
-    measured one by one. Otherwise the far corners of boxes stand in for them, which leaves 2 to 6 times the pairs.
-    No floor rests on the keys that are ``hidden`` from its row, or on those before ``first_key``.
+    If the points of the ``keys`` (n, D) are given, the distance of each key is measured. Otherwise the farthest corner
+    of its box is used, which leaves 2 to 6 times as many pairs.
 
-    The queries and the keys have classes if the score has a table of them.
+    ``layers`` say which keys a row sees; None means all. The keys that are ``hidden`` from a row never give its floor,
+    nor do those before ``first_key``. The queries and the keys have classes if the score has a table of them.
     """
 
     tree: Tree
@@ -97,10 +97,10 @@ class Floors:
         return _Probes(keys, weights, classes)
 
     def _visible_keys(self, rows: np.ndarray, nodes: np.ndarray, size: int) -> _Probes:
-        """Like ``_all_keys``, but without those that are hidden from the ``rows``.
+        """Like ``_all_keys``, but without the keys that are hidden from the ``rows``.
 
-        A row that sees too few of them takes as many keys, evenly spread, from ever higher ancestors of its first node.
-        So a wide window costs no more distances than a narrow one.
+        If a row sees too few of them, it tries the ancestors of its first node in turn. It takes the same number of
+        keys from each, evenly spread, so a wide hidden window costs no more distances than a narrow one.
         """
         assert self.keys is not None
         assert self.hidden is not None
@@ -134,7 +134,8 @@ class Floors:
     def by_corners(self, rows: np.ndarray, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
         """Like ``in_nodes``, but from the boxes of the ``nodes`` alone.
 
-        If a row does not see all keys of a node, each layer of the mask offers the nearest node that it shows in full.
+        A box can serve only if the row sees all its keys. So in each layer of the mask, a node is replaced by the
+        nearest node that lies entirely within the row's interval.
         """
         tokens = self.tree.tokens
         size = self.tree.cell << level
@@ -164,7 +165,7 @@ class Floors:
         elif segments is not None:
             has_keys &= of_nodes.lie_outside(nodes, segments)
 
-        # The floor may rest on the widest or the heaviest key only if the row sees it.
+        # Use the bounds of the widest or the heaviest key only if one key suffices and the row is sure to see it.
         squares = self.tree.farthest(points, level, nodes)
         widest = classes_at(of_nodes.widest, nodes)
         floors = self.decay_of(rows, widest).floor_within(squares)

@@ -20,7 +20,7 @@ from .floors import Floors, widened
 # These numbers trade the time of a search against the pairs that it skips. None of them affects which pairs are safe to
 # skip, so a poor value only costs time.
 
-# For each key that it needs, a query of sorted points measures this many: the keys of its node are not the nearest.
+# A query of sorted points measures this many keys for each one that it needs, because its node may lack the nearest.
 PROBES = 3
 # TRIALS leaves from all over a head are searched first. The head stays dense unless at least two of them cost at most
 # DENSE_SHARE of the keys. One alone may be an outlier, and a smaller gain would hardly pay for the search.
@@ -28,8 +28,8 @@ TRIALS = 7
 DENSE_SHARE = 0.6
 # A head has trials only if it has more leaves than this, so that they add little to a search.
 MAX_UNTRIED_LEAVES = 32 * TRIALS
-# A row looks for no better floor if it can gain at most this share of the gap. A Gaussian's reach would shrink by a
-# tenth or so.
+# A floor is *good* if no key could raise it by more than this share of the gap. The search does not try to improve it:
+# a Gaussian's reach would shrink by only about a tenth.
 GOOD_FLOOR_SHARE = 0.25
 # The number of nodes in which a costly leaf looks for better floors. The nearest box need not hold the nearest key.
 BEAM_NODES = 4
@@ -39,17 +39,19 @@ MAX_ROW_NODES = 32
 # A row is a *stray* if its squared reach is this many times the lower quartile of its leaf. The ratio is large, so
 # that the usual spread of reaches starts no beam searches.
 STRAY_RATIO = 32
-# Strays get a beam search each if their leaf has more keys than this, which take about as long.
+# Each stray gets a beam search if its leaf needs more keys than this. Computing them takes about as long.
 STRAY_KEYS = 2048
 
 
 class _Leaves(NamedTuple):
     """Consecutive queries, in leaves that begin at ``starts``.
 
-    ``rows``, ``points`` (D, n) and ``floors`` have an entry for each query. The floor of a query that is not ordinary
-    is +inf. No key could raise one of the ``good_floors`` by much. ``boxes`` (2 D, leaves) bound the ordinary queries
-    of each leaf, and ``widest`` is their highest class, if they have any. A leaf that ``has_special`` queries needs all
-    keys. No query of a leaf sees the keys of its entry of ``hidden_segments``, or that is -1.
+    For each query, there are its number in ``rows``, its column of ``points`` (D, n), and its entry of ``floors``,
+    which is +inf unless the query is ordinary. A floor is good enough once it reaches the entry of ``good_floors``.
+
+    For each leaf, ``boxes`` (2 D, leaves) bound its ordinary queries, and ``widest`` is their highest class, if they
+    have classes. A leaf that ``has_special`` queries needs all keys. ``hidden_segments`` has the segment that no query
+    of the leaf sees, or -1.
     """
 
     rows: np.ndarray
@@ -103,8 +105,8 @@ class HeadSearch:
     def runs(self, max_runs: int) -> Iterator[np.ndarray]:
         """Yield the runs (3, n) of ascending leaves: first row, first key, end.
 
-        Each leaf has at least one run, which may be empty, and its nearest run comes first. Threads search as many
-        leaves at a time as cannot have more than ``max_runs``, and at least a slice each.
+        Each leaf has at least one run, which may be empty, and its nearest run comes first. The leaves are searched in
+        batches that cannot have more than ``max_runs``, except that each thread gets at least one slice.
         """
         if self._is_dense():
             yield np.array([[0], [0], [self._tree.tokens]])
@@ -144,7 +146,7 @@ class HeadSearch:
         starts = np.union1d(np.arange(0, len(rows), self.leaf), borders - rows.start)
         leaves = self._leaves(rows, points, kinds, starts)
         visible_leaves = np.flatnonzero(np.logical_or.reduceat(kinds != HIDDEN, starts))
-        if self.floors.key_classes is not None:  # in a tree of several tiers, a row often misses its home
+        if self.floors.key_classes is not None:  # with several tiers, the home of a row is often not near it
             unsettled = self._unsettled(leaves)
             if len(unsettled):
                 self._raise_floors(leaves, unsettled)
@@ -184,7 +186,7 @@ class HeadSearch:
         return _Leaves(numbers, coordinates, floors, good_floors, starts, boxes, widest, has_special, hidden_segments)
 
     def _good_floors(self, rows: np.ndarray) -> np.ndarray:
-        """Return floors a little below the best score of each row with a typical key and the heaviest weight."""
+        """Return for each row the level at which a floor is good: a little below the best score that it could have."""
         best = widened(self.floors.decay_of(rows).best_floor + self._tree.heaviest, -1, self._rounding.dtype)
         return np.broadcast_to(np.maximum(best - GOOD_FLOOR_SHARE * self.gap, -np.finfo(np.float64).max), len(rows))
 
@@ -293,7 +295,7 @@ class HeadSearch:
         return np.flatnonzero(~is_settled & ~leaves.has_special)
 
     def _costly(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
-        """Return the leaves that have many keys, perhaps only because they are far from all or have poor floors."""
+        """Return the leaves that need many keys. The cause may be poor floors, or a large distance from all keys."""
         unsettled = self._unsettled(leaves)
         return unsettled[_key_counts(leaves, runs)[unsettled] > self.costly_keys]
 
@@ -316,7 +318,8 @@ class HeadSearch:
     def _without_strays(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
         """Return ``runs`` with fewer keys for the leaves in which some rows have much poorer floors than the others.
 
-        A plane of the tree may part a query from its copy or its cluster. That one row then sets the reach of its leaf.
+        A splitting plane of the tree may separate a query from its nearest keys. That query then gets a poor floor,
+        which sets the reach of its whole leaf.
         """
         large = np.flatnonzero((_key_counts(leaves, runs) > STRAY_KEYS) & ~leaves.has_special)
         if not len(large):
@@ -348,7 +351,7 @@ class HeadSearch:
         return self._thresholds(leaves.floors) - widened(self._tree.heaviest, 1, self._rounding.dtype)
 
     def _reaches(self, leaves: _Leaves) -> np.ndarray:
-        """Return for each query the squared distance beyond which no key matters; no typical one, if they differ."""
+        """Return for each query the squared distance beyond which no key matters. With classes, keys are typical."""
         return self.floors.decay_of(leaves.rows).reach(self._lowest_scores(leaves))
 
     def _merit(self, squares: np.ndarray, weights: np.ndarray | None, widest: np.ndarray | None) -> np.ndarray:

@@ -59,7 +59,7 @@ def _with_keys(runs: np.ndarray, keys: Range) -> np.ndarray:
 
 
 def _within(clouds: HeadClouds, rows: Range, keys: Range) -> HeadClouds:
-    """Return the clouds of one segment. Each begins at the origin of its tree, with hidden tokens."""
+    """Return the clouds of one segment. Each is padded at its start with hidden tokens, back to its tree's origin."""
     key_origin = origin_of(keys.start)
     assert clouds.key_order is not None
     first, stop = clouds.borders.searchsorted([rows.start, rows.stop])

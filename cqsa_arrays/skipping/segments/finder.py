@@ -1,6 +1,7 @@
 """Finds the segments of a call, in whichever form its mask has them.
 
-The memory for a mask grows with its pieces, its segments and their stretches. The tokens are read a slice at a time.
+The tokens are read a slice at a time. So the memory grows only with the pieces of the mask, its segments, and its
+*stretches*: the ranges of consecutive tokens that have one id.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class SegmentFinder:
     _room: _Room = field(default_factory=_Room, init=False, compare=False)
 
     def mask_fits(self, room_bytes: int) -> bool:
-        """Whether ``room_bytes`` suffice to find ``of_mask``. This tries it, and stops before it takes more."""
+        """Whether ``of_mask`` can be found within ``room_bytes``. This tries, and stops before it exceeds them."""
         self._room.limit_bytes = room_bytes
         try:
             self._room.claim(0)  # an earlier search may have needed more

@@ -17,14 +17,14 @@ from .token_segments import Segments, are_few
 
 
 class Labels(NamedTuple):
-    """The tables that a score compares, and that ``score`` for equal labels. For all others it is -inf."""
+    """The two tables that a score compares. ``score`` is its form for equal labels; otherwise it is -inf."""
 
     queries: Table
     keys: Table
     score: Distance
 
     def segments(self, lengths: Mapping[str, int], dtype: str) -> Segments | None:
-        """Return None if ``dtype`` would round a label, so that kernels may disagree on which are equal."""
+        """Return a segment for each label; None if ``dtype`` rounds labels, so that kernels may find others equal."""
         queries = self.queries.at(np.arange(lengths["query"]))
         keys = self.keys.at(np.arange(lengths["key"]))
         with np.errstate(over="ignore"):

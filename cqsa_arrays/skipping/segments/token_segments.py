@@ -34,7 +34,7 @@ TOKENS_AT_ONCE = 1 << 13
 
 @dataclass(frozen=True, eq=False)
 class Ranks:
-    """A ``Vector`` of the ranks that the entries of a ``table`` at some ``places`` have among the sorted ``ids``."""
+    """A ``Vector`` that numbers ids from 0: the rank of each ``table`` entry at ``places`` among the sorted ``ids``."""
 
     table: Table
     places: Range
@@ -125,7 +125,7 @@ class Segments:
         return self.pairs(entry) >= (MIN_SEARCHED_PAIRS if self.score is None else MIN_SEARCHED_LABEL_PAIRS)
 
     def least_pairs(self, entry: int) -> int:
-        """Return the pairs of the segments of a mask that are not searched, and as many as the searches take."""
+        """Return the least cost of a batch entry in pairs: each segment is either computed in full or searched."""
         return int(np.minimum(self.pairs(entry), MIN_SEARCHED_PAIRS).sum())
 
     def typical(self, entry: int) -> int:
@@ -166,7 +166,10 @@ def are_few(segments: Segments) -> bool:
 
 
 def slices_for(tokens: int, items: int) -> Iterator[Range]:
-    """Yield slices of ``tokens`` that are long enough to be worth a pass over as many segments or other ``items``."""
+    """Yield slices of ``tokens`` for a loop whose every round also visits ``items``, such as all segments.
+
+    The slices grow with the items, so that the total time stays proportional to the tokens.
+    """
     size = max(TOKENS_AT_ONCE, items // 4)
     return (Range(start, min(start + size, tokens)) for start in range(0, tokens, size))
 

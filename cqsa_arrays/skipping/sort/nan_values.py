@@ -1,6 +1,7 @@
-"""A NaN in a column of the values makes that column NaN for each query that sees its key, whatever the weight is.
+"""Finds the few keys with NaN values that every query must compute.
 
-So only a few such keys must be computed for all queries. The others can be skipped like any key.
+A NaN in a column of the values makes that column NaN for each query that sees its key, whatever the weight is. One such
+key is enough for that, so the others can be skipped like any key.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from ..inputs.mask_pieces import each_advancing
 from ..inputs.reading import Head, Resources, Side, read_block
 from ..segments.token_segments import Segments
 
-# A query sees at least one of this many keys, if they have different owners: a mask hides at most one owner from it.
+# The number of keys that are kept for each column. They have different owners, and a mask hides at most one owner from
+# a query, so each query sees one of them.
 SPOILING_KEYS = 2
 
 
@@ -21,7 +23,7 @@ def spoiling_keys(
 ) -> np.ndarray:
     """Return the first visible keys of a ``head`` that have NaN, for each column and each segment that is searched.
 
-    The owner of a key is its segment if queries see only the others, and else the key itself.
+    A key's *owner* is the unit in which the mask may hide it: its segment under ``~segments``, and else the key itself.
     """
     values = keys.sources["v"]
     columns = values.shape[3]

@@ -19,7 +19,7 @@ SAMPLE_POINTS = 24
 
 
 class Excerpt(NamedTuple):
-    """The places from ``first_place`` on of a tree with these node ``sizes``, in a head of this many ``tokens``."""
+    """A part of a larger tree, which begins at ``first_place``. The tree has these node ``sizes`` and ``tokens``."""
 
     first_place: int
     sizes: list[int]
@@ -39,11 +39,12 @@ def sort_in_space(
     """Sort each of the ``groups`` of ``entries`` in place. The entries are int64 indices of finite ``points``.
 
     The order is that of a k-d tree whose nodes are the aligned ranges of ``CELL * 2**n`` places. During the work, an
-    entry is a sort key: a rounded coordinate in its high bits, and the token in its low bits. All keys are distinct,
-    so the order is the same on every machine. ``factors`` scale the axes, as they do in a distance.
+    entry is a sort key: a rounded coordinate in its high bits, and the token in its low bits. All keys are distinct, so
+    the order is the same on every machine. ``factors`` scale the axes, as they do in a distance.
 
-    Coordinates count from the end of a node that is nearest to 0, or from 0 within it, so that they keep their digits.
-    Jobs of 0.3.0 need ``counts_from_lowest``, with which a fill value such as -1e20 makes all others equal.
+    So that rounding keeps their digits, coordinates are measured from the point of the node's range that is nearest to
+    0. Jobs of 0.3.0 need ``counts_from_lowest``, which measures from the lowest point instead. A fill value such as
+    -1e20 then makes all other coordinates round to the same number.
     """
     _, dim = points.shape
     first_place, sizes, tokens = excerpt or Excerpt(0, node_sizes(len(entries), dim), len(points))
@@ -105,7 +106,8 @@ def spatial_keys(coordinates: np.ndarray, origins: np.ndarray, tokens: np.ndarra
 def node_sizes(tokens: int, dim: int) -> list[int]:
     """Return the node sizes of the levels that are sorted, from the root down.
 
-    One sort splits its axis for several levels, if enough levels remain to split each other axis as often.
+    Sorting a node also orders the levels below it along the same axis. So some levels need no sort of their own, as
+    long as enough remain to split each other axis equally often.
     """
     sizes = []
     level = ((tokens - 1) // CELL).bit_length()

@@ -15,7 +15,7 @@ from ..bounds.table_decay import Classes
 
 # The width of a leaf's box, as a share of the mean reach. It is fitted to tokens that reach 30 to 500 others.
 LEAF_WIDTH = 0.8
-# This share of the tokens counts in the mean reach. The widest ones may reach far beyond all points.
+# The mean reach is taken over this share of the tokens. The widest ones may reach far beyond all points.
 COUNTED_SHARE = 0.999
 # The cost of a tier is estimated for at most this many dimensions. Points that can skip rarely fill more.
 MAX_DIM = 3
@@ -35,7 +35,7 @@ class Tiers:
         self.count = int(self._tier_of_rank[-1]) + 1
 
     def _ranks_at(self, tokens: Range) -> np.ndarray:
-        """Return the place of each token's reach among all reaches. With two tables, the farther one counts."""
+        """Return the rank of each token's reach among all reaches. With two tables, the larger reach counts."""
         pairs = zip(self._ranks, self._classes, strict=True)
         return np.maximum.reduce([ranks.take(of_table.of_tokens[tokens.slice]) for ranks, of_table in pairs])
 
