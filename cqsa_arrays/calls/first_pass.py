@@ -113,7 +113,7 @@ def _pass_with(checked: Pass, visibility: Visibility, tables: TokenTables | None
         budget.scratch,
         keys_are_rows=reduction.axis_of("k") == ROWS,
         break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
-        expected_runs=request.state.expected_runs,
+        uses=request.state.expected_runs,
         may_spill=may_spill,
         advance=checked.advance or FirstPass.advance,
     )

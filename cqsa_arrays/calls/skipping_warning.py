@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from ..scoring.masking.condition import intervals_of
 from ..scoring.ranges import Range
+from ..skipping.accounting import HELD_SHARE
 from ..skipping.errors import NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pair_flops
 from ..skipping.obstacles import lacking_bytes, obstacles_of
-from ..skipping.sortability import HELD_SHARE
 from ..skipping.verdict import Verdict
 from ..system.units import format_seconds
 from ..system.wording import Choice

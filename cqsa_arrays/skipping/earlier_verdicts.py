@@ -151,18 +151,25 @@ class _FirstPoints(PointPass):
         settings = Settings.from_record(stored)
         if settings is None:
             return None
-        return self._with_shared_points._search_again(settings)
+        return replace(self, queries=self._sortability.with_shared_points.queries)._search_again(settings)
 
     @property
     def _held_room_bytes(self) -> int:
         """The room that version 1 gave to sorted inputs. The job's plan may rely on the values staying in memory."""
         return self.room_bytes * 3 // 4
 
+    @property
+    def _factors(self) -> np.ndarray:
+        return self._sortability.factors
+
     def _search_again(self, settings: Settings) -> Verdict:
         """Sort the points if the job did, search each head, and return the verdict with its checksum of version 1."""
+        table = self._sortability.account.table(settings)
         order = None
         if settings.sorts:
-            order = Copier(self._sorting).run([self._order_of(side) for side in self._sorting.sides], self.outputs)
+            inputs = self._sortability.inputs
+            orders = [self._order_of(side) for side in inputs.sides]
+            order = Copier(inputs, table, self.resources).copy(orders, self.outputs)
         runs = []
         checksum = 0
         for head in self.queries.heads:
@@ -177,10 +184,10 @@ class _FirstPoints(PointPass):
 
         asked = self.attention.mask
         # The memory that stays in use: the mask, and any sorted inputs.
-        held_bytes = self._run_bytes * sum(head_runs.shape[1] for head_runs in runs)
+        held_bytes = table.run_bytes * sum(head_runs.shape[1] for head_runs in runs)
         if order is not None:
-            held_bytes += self._sorting.held_bytes
-            order = replace(order, spare_bytes=self._sorting.room_bytes - held_bytes)
+            order = replace(order, spare_bytes=table.mask_room_bytes - held_bytes)
+            held_bytes += table.held_bytes
             checksum = zlib.crc32(order.keys[:].data, zlib.crc32(order.queries[:].data, checksum))
         live = near_mask(runs, asked, self.queries.points.shape[1])
         return Verdict(settings.method, settings.parameters, asked, live, checksum, held_bytes, order, version=1)
@@ -214,14 +221,14 @@ class _FirstPoints(PointPass):
     @lazy_attribute
     def _hides_only_own(self) -> bool:
         """Whether the mask hides the diagonal, and nothing else."""
-        if not self._sorting.is_square:
+        if not self._sortability.inputs.is_square:
             return False
         return self._hidden_counts(Window(0, 0)) == self._hidden_counts(Full()) == {self.keys.tokens}
 
     @lazy_attribute
     def _own_key_suffices(self) -> bool:
         """Whether the key at the query itself is all that its anchor needs, so that no other has to be measured."""
-        if not self._sorting.is_square:  # the queries are not the keys
+        if not self._sortability.inputs.is_square:  # the queries are not the keys
             return False
         if self.relevance.rank != 1:  # top_k needs further keys
             return False
@@ -264,7 +271,9 @@ class _FirstPoints(PointPass):
         radii = self._radii(leaf_anchors)
         radii[np.logical_or.reduceat(kinds != ORDINARY, starts)] = np.inf  # a special query sees all keys
         # The home of a leaf is a key that is probably near its first query.
-        homes = rows.start + starts if self._sorting.is_square else tree.descend(points[::leaf], 0) * tree.cell
+        homes = (
+            rows.start + starts if self._sortability.inputs.is_square else tree.descend(points[::leaf], 0) * tree.cell
+        )
 
         def is_far(level: Level, owners: np.ndarray, nodes: np.ndarray) -> np.ndarray:
             return tree.gaps(level, nodes, opposites.take(owners, axis=1)) > radii.take(owners)
@@ -285,7 +294,7 @@ class _FirstPoints(PointPass):
         """Return the squared distances whose scores are a gap below those at ``anchors``, rounded up."""
         info = np.finfo(self.keys.dtype)
         gap = self.relevance.score_gap(self.keys.dtype, self.keys.tokens)  # whatever the values are
-        radii = anchors + gap if self._score.kind == "gaussian" else np.square(np.sqrt(anchors) + gap)
+        radii = anchors + gap if self._sortability.score.kind == "gaussian" else np.square(np.sqrt(anchors) + gap)
         roundings = 4 * (len(self._factors) + 8)
         return radii * (1 + roundings * info.eps) + roundings * info.tiny
 
@@ -309,9 +318,9 @@ class _FirstPoints(PointPass):
 
         # The homes of a row are nodes that are probably near it: by its point, by its index, or both.
         homes = []
-        if not self._sorting.is_square:
+        if not self._sortability.inputs.is_square:
             homes.append(tree.descend(points, level))
-        if self._sorting.is_square or not self._hides_nothing:
+        if self._sortability.inputs.is_square or not self._hides_nothing:
             homes.append(np.arange(rows.start, rows.stop) // node_keys)
         coordinates = np.ascontiguousarray(points.T)
         if settings.probes:

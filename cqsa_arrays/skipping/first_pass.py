@@ -114,7 +114,7 @@ class FirstPass(ABC):
     scratch: str | None = None
     keys_are_rows: bool = False  # if so, the plan transposes the mask
     break_even: float = 1.0
-    expected_runs: int = 1  # how often the plan will run; every run gains from this one pass
+    uses: int = 1  # how often the plan will be computed with this one pass
     spread_bits: np.ndarray | None = None
     by_segments: bool | None = None  # whether the job whose verdict it repeats has sorted its points by segments
     may_spill: bool = False  # whether the kernel can compute in strips, so that sorted points may lie in files
@@ -124,13 +124,13 @@ class FirstPass(ABC):
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
         self.require_room()
-        if not self._saves(0):
+        if not self.saves(0):
             raise NoSkipping(TOO_SMALL)
 
     def require_room(self) -> None:
         if not self.fits:
             reason = f"a first pass needs {format_bytes(int(self._needed_bytes - self.room_bytes))} more of the budget"
-            raise NoRoomToSkip(reason) if self._saves(0) else NoSkipping(reason)
+            raise NoRoomToSkip(reason) if self.saves(0) else NoSkipping(reason)
 
     @property
     def _needed_bytes(self) -> float:
@@ -182,7 +182,7 @@ class FirstPass(ABC):
         """The best case of this pass, for estimates only."""
         return replace(self, spread_bits=np.zeros(self.queries.points.shape[:2]))
 
-    def _score_gap(self, head: Head, terms: float) -> int:
+    def score_gap(self, head: Head, terms: float) -> int:
         """Return the gap of a query ``head``, if the weights left out add up to ``terms`` times the largest."""
         spread_bits = math.inf if self.spread_bits is None else float(self.spread_bits[head])
         return self.relevance.score_gap(self.keys.dtype, terms, spread_bits)
@@ -197,11 +197,11 @@ class FirstPass(ABC):
 
     def could_gain(self) -> bool:
         """Whether skipping would pay if the values, the order and the budget allowed it."""
-        return self._saves(0) and self.with_equal_values.seems_sparse()
+        return self.saves(0) and self.with_equal_values.seems_sparse()
 
     def check_order_and_bounds(self) -> None:
         """Check that neither the order of the tokens nor the form of the score stands in the way."""
-        self._require_few_layers()
+        self.require_few_layers()
 
     @abstractmethod
     def describe(self) -> str:
@@ -231,14 +231,14 @@ class FirstPass(ABC):
         """Return the pairs that may matter."""
         verdict = self._decide()
         live_pairs = self._count(verdict.live)
-        if live_pairs + self._overhead(verdict) > min(MAX_LIVE_SHARE, self.break_even) * self._pairs:
-            share = live_pairs / max(1, self._pairs)
+        if live_pairs + self._overhead(verdict) > min(MAX_LIVE_SHARE, self.break_even) * self.pairs:
+            share = live_pairs / max(1, self.pairs)
             raise NoSkipping(f"a first pass has left {share:.0%} of the pairs, too many or too scattered to gain time")
         return verdict
 
     def live_share(self, verdict: Verdict) -> float:
         """Return the share of the pairs that a ``verdict`` leaves, among those that would be computed without it."""
-        return self._count(verdict.live) / max(1, self._pairs)
+        return self._count(verdict.live) / max(1, self.pairs)
 
     def repeat(self, stored: object, findings_path: str = "") -> Verdict | None:
         """Return the verdict that a job has ``stored``; None if that cannot be one of this problem.
@@ -281,11 +281,12 @@ class FirstPass(ABC):
         return min(self.visibility.size_bytes, self.visibility.streaming_bytes(heads * self.resources.threads))
 
     @property
-    def _value_dim(self) -> int:
+    def value_dim(self) -> int:
         return self.keys.sources["v"].shape[3] if "v" in self.keys.sources else 0
 
     @lazy_attribute
-    def _pairs(self) -> int:
+    def pairs(self) -> int:
+        """The pairs that are computed without skipping."""
         return self._count(self.attention.mask)
 
     @property
@@ -302,16 +303,16 @@ class FirstPass(ABC):
         heads_per_mask = batch * heads // math.prod(mask_grid)
         return heads_per_mask * pairs
 
-    def _saves(self, live_pairs: float, passes: int | None = None) -> bool:
+    def saves(self, live_pairs: float, passes: int | None = None) -> bool:
         """Whether computing only ``live_pairs`` would save the cost of a first pass; see ``pass_pairs``."""
         shape = self.queries.points.shape
         score = self.attention.score
         cost = pass_pairs(
-            score, shape, self.keys.tokens, self._value_dim, self.keys.dtype, on_gpu=self.on_gpu, passes=passes
+            score, shape, self.keys.tokens, self.value_dim, self.keys.dtype, on_gpu=self.on_gpu, passes=passes
         )
-        return live_pairs <= min(MAX_LIVE_SHARE * self._pairs, self._pairs - cost / self.expected_runs)
+        return live_pairs <= min(MAX_LIVE_SHARE * self.pairs, self.pairs - cost / self.uses)
 
-    def _require_few_layers(self) -> None:
+    def require_few_layers(self) -> None:
         """Require a mask that a pass in stored order can follow."""
         if self.visibility.compared_ids is not None:
             raise single_pairs()
@@ -319,6 +320,6 @@ class FirstPass(ABC):
             remedy = "Use a mask of the keys, or fewer ranges"
             raise NoSkipping(f"the mask shows a query more than {MAX_LAYERS} separate ranges of keys", remedy)
 
-    def _is_usable(self, intervals: Mask) -> bool:
+    def is_usable(self, intervals: Mask) -> bool:
         """Whether a plan can use the ``intervals``. The transpose of too many would be evaluated pair by pair."""
         return not (self.keys_are_rows and isinstance(intervals.transposed(), Condition))

@@ -13,33 +13,39 @@ from ..scoring.masking.condition import FIRST_ARRAY, Condition, joined_by
 from ..scoring.masking.head_masks import head_masks
 from ..system.caches import lazy_attribute
 from .inputs.file_arrays import each_piece, flat
+from .inputs.reading import Resources
 from .search.findings_file import Findings
-from .search.key_runs import Runs, held_runs, run_count
+from .search.key_runs import FOUND_RUN_BYTES, Runs, held_runs, run_count
 from .search.near_keys import Arranged
 from .search.near_masks import ShownRows, near_mask, other_segments
-from .search.search_room import FOUND_RUN_BYTES, SearchRoom
+from .search.search_settings import Settings
 from .search.strips import HeadStrips, Strips
 from .segments.sortable_mask import SortableMask
+from .sort.memory_table import MemoryTable
 from .sort.restoring import Order
+from .sort.sort_inputs import SortInputs
 from .verdict import Verdict
 
 
-@dataclass(frozen=True)
-class Found:
+@dataclass(frozen=True, kw_only=True)
+class PointVerdict:
     """The ``runs`` of each head of the ``arranged`` inputs. With ``strip_rows``, they are computed in strips.
 
     ``visible`` is the caller's ``mask``, and ``live`` the part of it within the runs. Both are in sorted order if the
     points are. They then still show any hidden windows, which are part of the order.
     """
 
+    inputs: SortInputs
+    mask: SortableMask
+    settings: Settings
+    table: MemoryTable
+    resources: Resources
     arranged: Arranged
     runs: tuple[Runs, ...]
-    room: SearchRoom
-    mask: SortableMask
     strip_rows: int
 
     def _by_entry[T](self, of_heads: list[T]) -> list[list[T]]:
-        heads = self.room.sorting.queries.points.shape[1]
+        heads = self.inputs.queries.points.shape[1]
         return [of_heads[first : first + heads] for first in range(0, len(of_heads), heads)]
 
     @lazy_attribute
@@ -55,27 +61,27 @@ class Found:
     def visible(self) -> Mask:
         if self.arranged.order is None:
             return self.mask.visibility.intervals
-        return head_masks(self._by_entry([shown.mask(self.room.sorting.keys.tokens) for shown in self._shown]))
+        return head_masks(self._by_entry([shown.mask(self.inputs.keys.tokens) for shown in self._shown]))
 
     @lazy_attribute
     def live(self) -> Mask:
-        sorting = self.room.sorting
-        if not (self.strip_rows and self.room.may_spill):  # a GPU continues a job of strips with one mask
-            return near_mask(self.runs, self.visible, sorting.queries.points.shape[1])
+        inputs = self.inputs
+        if not (self.strip_rows and self.table.may_spill):  # a GPU continues a job of strips with one mask
+            return near_mask(self.runs, self.visible, inputs.queries.points.shape[1])
         heads = [
-            HeadStrips(runs, shown, sorting.queries.tokens, self.strip_rows, sorting.resources)
+            HeadStrips(runs, shown, inputs.queries.tokens, self.strip_rows, self.resources)
             for runs, shown in zip(self.runs, self._shown, strict=True)
         ]
-        return Strips(self.visible, self._by_entry(heads), self.strip_rows, sorting.key_bytes)
+        return Strips(self.visible, self._by_entry(heads), self.strip_rows, inputs.key_bytes)
 
     def verdict(self, asked: Mask) -> Verdict:
         arrangements, order = self.arranged
-        settings = self.room.settings
+        settings = self.settings
         live = self.live
         visible = self.visible
         # The orders and the runs, which a durable job stores so that it need not search again.
         findings = Findings(arrangements, self.runs)
-        mask_bytes = self.room.run_bytes * run_count(self.runs)
+        mask_bytes = self.table.run_bytes * run_count(self.runs)
         if isinstance(live, Strips):
             mask_bytes = live.size_bytes + FOUND_RUN_BYTES * held_runs(self.runs)
         verdict = Verdict(
@@ -85,8 +91,8 @@ class Found:
         if order is None:  # in stored order, the caller's conditions still apply
             return replace(verdict, live=self.mask.visibility.within(live), held_bytes=mask_bytes)
 
-        spare_bytes = self.room.mask_bytes - mask_bytes
-        if self.room.sorting.spills_points:  # the heap keeps some of what the sort has used
+        spare_bytes = self.table.mask_room_bytes - mask_bytes
+        if self.table.spills_points:  # the heap keeps some of what the sort has used
             spare_bytes //= 2
         order = replace(order, spare_bytes=spare_bytes)
         conditions: list[Node] = []
@@ -99,7 +105,7 @@ class Found:
             live = Condition(joined_by("and", conditions), live)
             visible = Condition(live.node, visible)
         return replace(
-            verdict, live=live, visible=visible, order=order, held_bytes=self.room.sorting.held_bytes + mask_bytes,
+            verdict, live=live, visible=visible, order=order, held_bytes=self.table.held_bytes + mask_bytes,
             points_checksum=_points_checksum(order),
         )  # fmt: skip
 

@@ -75,7 +75,7 @@ class WindowPass(FirstPass):
 
     def check_shapes(self) -> None:
         super().check_shapes()
-        self._require_few_layers()
+        self.require_few_layers()
         # Try the best case: no padding, equal weights and values, and all norms 0.
         keys = _Keys(self.visibility.intervals, spans=np.array(self.relevance.rank), spreads=np.zeros(()))
         batch, heads, _, _ = self.queries.points.shape
@@ -104,7 +104,7 @@ class WindowPass(FirstPass):
         """Whether the windows for these products of ``norms`` would save enough pairs."""
         reaches = _shared_reaches(self._reaches(keys, norms))
         live_pairs = self._count(self._windows(keys.intervals, reaches))
-        return self._saves(live_pairs)
+        return self.saves(live_pairs)
 
     def _decide(self) -> Verdict:
         """Find a window for each head. If a few large norms widen it, try a window for each block of rows."""
@@ -115,7 +115,7 @@ class WindowPass(FirstPass):
         by_blocks = self._verdict_by_blocks(query_norms, key_norms, by_heads)
         # A window of constant width is faster for each pair, so the blocks must save many.
         saves_enough = self._count(by_blocks.live) < MAX_LIVE_SHARE * self._count(by_heads.live)
-        if saves_enough and self._is_usable(intervals_of(by_blocks.live)):
+        if saves_enough and self.is_usable(intervals_of(by_blocks.live)):
             return by_blocks
         return by_heads
 
@@ -261,7 +261,7 @@ class WindowPass(FirstPass):
         # On each side of each layer, the weights left out are a geometric series with the ratio exp(slope).
         series_sum = 1 - 1 / slope  # a bound, in units of its first term
         terms = min(self.keys.tokens, 2 * layers * series_sum)
-        gaps = np.array([self._score_gap((entry, head), terms) for entry in range(len(gains))])
+        gaps = np.array([self.score_gap((entry, head), terms) for entry in range(len(gains))])
         # Within its table, the bias may rise and fall.
         table = bias.table[head % bias.heads].tolist()
         table_spread = max(table) - min(table) + BIAS_SLACK * max(map(abs, table)) + SCORE_MARGIN

@@ -78,14 +78,14 @@ def store_job(job):
 
 
 def skip_at_any_size():
-    from cqsa_arrays.skipping import first_pass, point_pass, window_pass
+    from cqsa_arrays.skipping import first_pass, forecast, point_search, window_pass
 
     first_pass.MIN_TOKEN_PAIRS = dict.fromkeys(first_pass.MIN_TOKEN_PAIRS, 0)
     first_pass.MIN_SAVED_FLOPS = 0
     first_pass.MAX_LIVE_SHARE = 1
     window_pass.MAX_LIVE_SHARE = 1
-    point_pass.MIN_FAR_SHARE = 0
-    point_pass.RUN_FLOPS = 0
+    forecast.MIN_FAR_SHARE = 0
+    point_search.RUN_FLOPS = 0
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from cqsa_arrays.scoring.expressions.tracing import trace
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
-from cqsa_arrays.skipping import first_pass, point_pass, window_pass
+from cqsa_arrays.skipping import first_pass, point_pass, point_search, window_pass
 from cqsa_arrays.skipping.earlier_verdicts import pass_for
 from cqsa_arrays.skipping.inputs.reading import Resources, Side
 from cqsa_arrays.skipping.inputs.visibility import Visibility
@@ -32,7 +32,7 @@ def keep_every_mask(monkeypatch):
     monkeypatch.setattr(near_keys, "CPU_LEAF", 24)
     monkeypatch.setattr(search_settings, "CPU_LEAF", 24)  # tighter bounds show more faults
     monkeypatch.setattr(near_keys, "COSTLY_KEYS", 100)
-    monkeypatch.setattr(point_pass, "RUN_FLOPS", 0)
+    monkeypatch.setattr(point_search, "RUN_FLOPS", 0)
 
 
 def first_pass_of(attention, relevance, q, k, *, threads=1, room_bytes=1 << 30, may_sort=True, weights=None):

@@ -21,7 +21,7 @@ def live_share(monkeypatch):
     decide = point_pass.PointPass._decide
 
     def stop(self):
-        raise SearchedError(self._count(decide(self).live) / self._pairs)
+        raise SearchedError(self._count(decide(self).live) / self.pairs)
 
     def share_of(function, *arguments, **keywords):
         try:

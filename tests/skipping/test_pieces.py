@@ -102,7 +102,7 @@ def test_pieces_agree_with_whole_arrays(seed):
 
         for segments in (None, Segments(ids, ids, 3)):
             members = np.arange(tokens) if segments is None else np.flatnonzero(ids[0] == segments.typical(0))
-            key_places, query_places = replace(first._sample(head), segments=segments)._places(head)
+            key_places, query_places = replace(first._forecast.sample(head), segments=segments)._places(head)
             np.testing.assert_array_equal(key_places, sampled(members, np.arange(0, 128, 2), is_visible[-1]))
             np.testing.assert_array_equal(query_places, sampled(members, np.arange(1, 128, 4), of_queries[:, 0]))
 
@@ -125,7 +125,7 @@ def test_memory_does_not_grow_with_the_keys(place):
     with first_pass(x, x, x + 1, mask=mask, bias=given["bias"]) as first:
         segments = Segments(np.zeros((1, 1), np.int32), np.zeros((1, 1), np.int32), 2)
         vars(segments)["of_tokens"] = lambda axis, entry: Steps(np.array([0, tokens - 9, tokens]), np.arange(2))
-        sample = replace(first._sample(HEAD), segments=segments)
+        sample = replace(first._forecast.sample(HEAD), segments=segments)
         tracemalloc.start()
         try:
             assert first.values().scan.are_ordinary

@@ -18,9 +18,10 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.masking import patterns
-from cqsa_arrays.skipping import first_pass, point_pass, window_pass
+from cqsa_arrays.skipping import first_pass, point_pass, point_verdict, window_pass
+from cqsa_arrays.skipping.accounting import Account, Spill
 from cqsa_arrays.skipping.inputs.reading import Resources
-from cqsa_arrays.skipping.sort import residency, restoring
+from cqsa_arrays.skipping.sort import restoring
 from cqsa_arrays.skipping.sort.sorted_copies import Copier
 
 ALL_PAIRS, NARROW = cqsa.Options(skip=False), cqsa.gaussian(0.004)
@@ -172,7 +173,7 @@ def test_by_default_only_a_call_that_gains_makes_the_pass(monkeypatch):
 @pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.zarr"])
 def test_a_file_gets_the_callers_order_through_a_scratch_file(verdicts, tmp_path, monkeypatch, out):
     monkeypatch.setattr(Resources, "within", lambda *_: Resources(2, 1 << 13))
-    monkeypatch.setattr(point_pass, "replace", order_without_room)
+    monkeypatch.setattr(point_verdict, "replace", order_without_room)
     q, v = (np.stack([x, x[::-1]], axis=1) for x in (X, VALUES))
     expected = cqsa.attention(q, q, v, score=NARROW, layout="nhd", options=ALL_PAIRS)
     found = cqsa.attention(q, q, v, score=NARROW, layout="nhd", out=tmp_path / out)
@@ -265,7 +266,7 @@ def test_any_head_with_distant_points_lets_a_call_skip(monkeypatch):
 
     def recorded(self):
         verdict = run(self)
-        shares.append(self._count(verdict.live) / self._pairs)
+        shares.append(self._count(verdict.live) / self.pairs)
         return verdict
 
     monkeypatch.setattr(first_pass.FirstPass, "run", recorded)
@@ -338,9 +339,9 @@ def test_a_call_in_which_no_pair_matters_gives_empty_rows(verdicts, keywords):
 
 @pytest.mark.parametrize("dtype", ["float16", "float64"])
 def test_values_and_results_that_do_not_fit_are_sorted_through_files(verdicts, monkeypatch, dtype):
-    monkeypatch.setattr(residency.Sorting, "_spills", True)
-    monkeypatch.setattr(residency.Sorting, "spare_bytes", 0)
-    monkeypatch.setattr(point_pass, "replace", order_without_room)
+    monkeypatch.setattr(Account, "spill", Spill.VALUES)
+    monkeypatch.setattr(Account, "_spare_bytes", 0)
+    monkeypatch.setattr(point_verdict, "replace", order_without_room)
     monkeypatch.setattr(Resources, "within", lambda *_: Resources(2, 1 << 13))
     x, v = (np.stack([array, array[::-1]], axis=1).astype(dtype) for array in (X, VALUES))
     same = partial(assert_same, score=NARROW, layout="nhd", tolerance=2e-3 if dtype == "float16" else 1e-12)

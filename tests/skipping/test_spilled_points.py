@@ -16,7 +16,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from support.cases.skipping_cases import cloud
+from support.cases.skipping_cases import cloud, spill
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -26,8 +26,7 @@ from cqsa_arrays.scoring.masking.condition import intervals_of
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping import first_pass
 from cqsa_arrays.skipping.inputs.file_arrays import FileArray, Steps, Store
-from cqsa_arrays.skipping.search import search_room, strips
-from cqsa_arrays.skipping.sort import residency
+from cqsa_arrays.skipping.search import strips
 from cqsa_arrays.skipping.sort.sorted_copies import Copier
 from cqsa_arrays.system.platforms import host
 from cqsa_arrays.verification.partial import verify_partial
@@ -40,16 +39,6 @@ def found(verdicts, monkeypatch):
     run = first_pass.FirstPass.run
     monkeypatch.setattr(first_pass.FirstPass, "run", lambda self: seen.append(run(self)) or seen[-1])
     return seen
-
-
-def spill(patch, spare_bytes, strip_rows):
-    """Let a small call work as a large one does in a small budget."""
-    patch.setattr(residency.Sorting, "_spills", True)
-    patch.setattr(residency.Sorting, "spills_points", property(lambda self: self.may_spill))
-    patch.setattr(residency.Sorting, "spare_bytes", spare_bytes)
-    patch.setattr(search_room.SearchRoom, "_pages_tree", property(lambda self: self.may_spill))
-    patch.setattr(search_room.SearchRoom, "max_runs", 100)
-    patch.setattr(search_room, "strip_rows", lambda *_: strip_rows)
 
 
 def stored(verdict):
@@ -129,10 +118,10 @@ def test_order_runs_and_pairs_do_not_depend_on_the_budget(found, monkeypatch, se
     rng = np.random.default_rng(seed)
     inputs, arguments, bias = drawn_call(rng)
     options = Options(threads=int(rng.integers(1, 4)), kernel="numba" if seed % 8 == 0 else "auto")
-    monkeypatch.setattr(first_pass.FirstPass, "_saves", lambda *_, **__: True)
+    monkeypatch.setattr(first_pass.FirstPass, "saves", lambda *_, **__: True)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 2)
     monkeypatch.setattr("cqsa_arrays.calls.first_pass.SYMMETRIC_BREAK_EVEN", 2)
-    monkeypatch.setattr("cqsa_arrays.skipping.point_pass.PointPass._gains_nothing_by_sorting", False)
+    monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.gains_nothing_by_sorting", False)
     in_memory = cqsa.attention(*inputs, **arguments, options=options)
     spill(monkeypatch, int(2 ** rng.uniform(11, 16)), 48 * int(rng.integers(1, 9)))
     in_files = cqsa.attention(*inputs, **arguments, options=options)
@@ -300,7 +289,7 @@ def held_keys(monkeypatch):
     """The list gets how many sorted keys are still alive, whenever a call sorts or decides to compute all pairs."""
     earlier = []
     counts = []
-    run = Copier.run
+    run = Copier.copy
 
     def count(*_):
         counts.append(sum(keys() is not None for keys in earlier))
@@ -311,7 +300,7 @@ def held_keys(monkeypatch):
         earlier.append(weakref.ref(order.inputs.k))
         return order
 
-    monkeypatch.setattr(Copier, "run", counted)
+    monkeypatch.setattr(Copier, "copy", counted)
     monkeypatch.setattr(skipping, "warn_of_most_pairs", count)
     return counts
 

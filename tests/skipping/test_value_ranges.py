@@ -12,7 +12,7 @@ from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
 from cqsa_arrays.scoring.masking.condition import intervals_of
-from cqsa_arrays.skipping import first_pass, point_pass
+from cqsa_arrays.skipping import first_pass, forecast, point_pass
 from cqsa_arrays.skipping.inputs import reading, value_ranges
 from cqsa_arrays.skipping.search import near_keys, search_settings
 
@@ -149,8 +149,8 @@ def test_merged_statistics_keep_their_digits(verdicts):
 
 
 def test_the_sample_decides_by_the_gap_that_applies(verdicts, monkeypatch):
-    monkeypatch.setattr(point_pass, "MIN_FAR_SHARE", 0.5)
-    monkeypatch.setattr(point_pass.PointPass, "_saves", lambda _, pairs, passes=1: passes < 100)
+    monkeypatch.setattr(forecast, "MIN_FAR_SHARE", 0.5)
+    monkeypatch.setattr(point_pass.PointPass, "saves", lambda _, pairs, passes=1: passes < 100)
     v = ALIKE.copy()
     cqsa.attention(X, X, v, score=cqsa.gaussian(0.025))
     assert len(verdicts) == 1

@@ -9,7 +9,9 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import skipping_warning
-from cqsa_arrays.skipping import point_pass
+from cqsa_arrays.skipping import forecast
+from cqsa_arrays.skipping.point_search import PointSearch
+from cqsa_arrays.skipping.search.search_settings import CPU_LEAF
 
 TOKENS = 13_000
 RNG = np.random.default_rng(0)
@@ -140,7 +142,7 @@ def test_the_budget_that_the_warning_names_is_enough(causes_of, caplog, case):
 @pytest.mark.parametrize("durable", [False, True])
 def test_all_passes_of_a_call_share_one_warning(verdicts, monkeypatch, caplog, tmp_path, durable):
     monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 0)
-    monkeypatch.setattr(point_pass, "MIN_FAR_SHARE", 0.5)
+    monkeypatch.setattr(forecast, "MIN_FAR_SHARE", 0.5)
     x = X[:900]
     keywords = {"out": tmp_path / "out.h5", "options": cqsa.Options(durable=True)} if durable else {}
     for _ in range(1 if durable else 2):
@@ -174,14 +176,14 @@ def test_a_kernel_that_is_wide_for_the_visible_keys_gets_no_warning(causes_of):
 def doublings(monkeypatch):
     """Every call is long. The list gets the doublings of the leaves in each first pass."""
     counts = []
-    search = point_pass.PointPass._search
+    search = PointSearch.new_verdict
 
-    def counted(self, settings):
-        verdict = search(self, settings)
+    def counted(self):
+        verdict = search(self)
         counts.append(verdict.leaf_doublings)
         return verdict
 
-    monkeypatch.setattr(point_pass.PointPass, "_search", counted)
+    monkeypatch.setattr(PointSearch, "new_verdict", counted)
     monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 0)
     return counts
 
@@ -229,13 +231,12 @@ def test_doubled_leaves_get_one_warning_with_a_budget_that_ends_the_doubling(dou
 def test_the_warning_needs_two_doublings_and_a_long_plan_with_them(
     doublings, verdicts, monkeypatch, caplog, count, is_long, warns
 ):
-    runs = point_pass.PointPass._runs
+    runs = PointSearch._runs
 
-    def fitting(self, arranged, settings, collector):
-        least_leaf = self._first_leaf(sorts=settings.sorts) << count
-        return runs(self, arranged, settings, collector) if settings.leaf >= least_leaf else None
+    def fitting(self, arranged, collector):
+        return runs(self, arranged, collector) if self.settings.leaf >= CPU_LEAF << count else None
 
-    monkeypatch.setattr(point_pass.PointPass, "_runs", fitting)
+    monkeypatch.setattr(PointSearch, "_runs", fitting)
     if not is_long:  # but it would be with all pairs
         all_pairs_s = cqsa.top_k.plan(X, X, 2, score=NARROW, device="cpu")[0].expected_s
         monkeypatch.setattr(skipping_warning, "LONG_CALL_S", 0.9 * all_pairs_s)

@@ -11,7 +11,7 @@ from ...calls.request import Pass
 from ...scoring.masking.base import ANY
 from ...scoring.masking.patterns import of_intervals, runs_of
 from ...skipping.first_pass import MAX_LIVE_SHARE, pair_flops, pass_pairs
-from ...skipping.search.search_room import RUN_BYTES
+from ...skipping.search.key_runs import RUN_BYTES
 from ...skipping.verdict import NORMALIZER, Verdict
 from ...storage.sources.inputs import Inputs
 from ...system.arithmetic import ceil_div

@@ -13,6 +13,12 @@ from ..inputs.scratch import ScratchFile
 
 # The runs of a head, (3, n) or three arrays: the first row of a leaf, its first key, and the key after the last.
 type Runs = np.ndarray | Sequence[Array]
+# The memory of a run in a mask: two pieces of a table at most, and the arrays from which they are made.
+RUN_BYTES = 224
+# A plan that transposes the mask also holds the transposed table, and the arrays from which that is made.
+TRANSPOSED_RUN_BYTES = 3 * RUN_BYTES
+# Until then, a run is only three numbers, which are copied once.
+FOUND_RUN_BYTES = 48
 # Sorted points are fewer than 2**31.
 _SPILLED = np.dtype(np.int32)
 SPILLED_RUN_BYTES = 3 * _SPILLED.itemsize

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from ..sort.residency import MAX_TOKENS
+from ..sort.sort_inputs import MAX_TOKENS
 from ..sort.spatial_order import CELL
 from .head_search import PROBES
 

@@ -22,9 +22,9 @@ SORTED_TOKEN_BYTES = 32
 MAX_LOADED_TOKENS = 1 << 23
 # Small nodes are loaded together, up to this many tokens for each thread. More would leave the cache.
 THREAD_TOKENS = 1 << 17
-# A sorted run, and a round of their merge, have only one of this many parts of the tokens that fit. Their arrays come
+# A sorted batch, and a round of their merge, have only one of this many parts of the tokens that fit. Their arrays come
 # from the heap, which keeps twice its largest block after that is freed.
-RUN_PARTS = 2
+BATCH_PARTS = 2
 MERGE_PARTS = 4
 MAX_MERGED_TOKENS = 1 << 19
 _LOW_HALF = (1 << 32) - 1
@@ -52,7 +52,7 @@ def _loaded(array: FileArray, places: Range) -> np.ndarray:
 
 
 class FileSorter:
-    """An ``arrangement.Sorter`` that takes ``room_bytes`` of memory, and two files in ``scratch``."""
+    """An ``Sorter`` that takes ``room_bytes`` of memory, and two files in ``scratch``."""
 
     def __init__(
         self, side: Side, head: Head, order: Array, factors: np.ndarray, resources: Resources, room_bytes: int,
@@ -64,7 +64,7 @@ class FileSorter:
         self._factors = factors
         self._resources = resources
         self._records = _Records.empty(side, scratch)
-        self._runs = _Records.empty(side, scratch)  # sorted runs, which are merged back into the records
+        self._batches = _Records.empty(side, scratch)  # sorted batches, which are merged back into the records
         self._token_mask = (1 << side.tokens.bit_length()) - 1
         self._slice_tokens = max(1, resources.slice_bytes // max(8, side.point_bytes))
         fitting_tokens = room_bytes // (SORTED_TOKEN_BYTES + 2 * side.point_bytes)
@@ -139,40 +139,40 @@ class FileSorter:
 
     def _sort(self, places: Range, keys_of: Callable[[np.ndarray, np.ndarray], np.ndarray]) -> None:
         """Sort the records at ``places`` by new, distinct keys, which follow from their present keys and points."""
-        runs = places.split(self._max_tokens // RUN_PARTS)
-        for run in runs:
-            keys = _loaded(self._records.keys, run)
-            points = _loaded(self._records.points, run)
-            for some in Range(0, len(run)).split(self._slice_tokens):
+        batches = places.split(self._max_tokens // BATCH_PARTS)
+        for batch in batches:
+            keys = _loaded(self._records.keys, batch)
+            points = _loaded(self._records.points, batch)
+            for some in Range(0, len(batch)).split(self._slice_tokens):
                 keys[some.slice] = keys_of(keys[some.slice], points[some.slice])
-            self._write(self._runs, run.start, keys, points, keys.argsort())
+            self._write(self._batches, batch.start, keys, points, keys.argsort())
             del keys, points  # before the next are loaded
-        self._merge(runs)
+        self._merge(batches)
 
-    def _merge(self, runs: list[Range]) -> None:
-        """Merge the sorted ``runs``. Each round takes the keys up to the lowest end of their next blocks."""
-        block_tokens = max(1, min(self._max_tokens // MERGE_PARTS, MAX_MERGED_TOKENS) // len(runs))
-        blocks = [np.zeros(0, np.int64)] * len(runs)
-        first_keys = np.full(len(runs), _NO_KEY)
-        last_keys = np.full(len(runs), _NO_KEY)
+    def _merge(self, batches: list[Range]) -> None:
+        """Merge the sorted ``batches``. Each round takes the keys up to the lowest end of their next blocks."""
+        block_tokens = max(1, min(self._max_tokens // MERGE_PARTS, MAX_MERGED_TOKENS) // len(batches))
+        blocks = [np.zeros(0, np.int64)] * len(batches)
+        first_keys = np.full(len(batches), _NO_KEY)
+        last_keys = np.full(len(batches), _NO_KEY)
 
         def drop(number: int, count: int) -> None:
-            rest = runs[number] = Range(runs[number].start + count, runs[number].stop)
-            block = blocks[number] = self._runs.keys[rest.start : min(rest.start + block_tokens, rest.stop)]
+            rest = batches[number] = Range(batches[number].start + count, batches[number].stop)
+            block = blocks[number] = self._batches.keys[rest.start : min(rest.start + block_tokens, rest.stop)]
             first_keys[number] = block[0] if len(rest) else _NO_KEY
             last_keys[number] = block[-1] if len(block) < len(rest) else _NO_KEY
 
-        place = runs[0].start
-        for number in range(len(runs)):
+        place = batches[0].start
+        for number in range(len(batches)):
             drop(number, 0)
-        while place < runs[-1].stop:
+        while place < batches[-1].stop:
             limit = last_keys.min()
             keys = []
             points = []
             for number in np.flatnonzero(first_keys <= limit).tolist():
                 count = int(blocks[number].searchsorted(limit, "right"))
                 keys.append(blocks[number][:count])
-                points.append(self._runs.points[runs[number].start : runs[number].start + count])
+                points.append(self._batches.points[batches[number].start : batches[number].start + count])
                 drop(number, count)
             all_keys = np.concatenate(keys)
             all_points = np.concatenate(points)

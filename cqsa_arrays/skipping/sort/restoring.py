@@ -84,9 +84,9 @@ class Order:
         """Put the outputs in ``file``, which is that of ``output`` or a copy of it, into the caller's order."""
         for order, data_set in zip(map(self.of_output, self.outputs), output.data_sets, strict=True):
             for batch, heads, tokens in data_set.blocks(order.shape[2]):
-                [run] = data_set.runs(batch, heads, tokens)
+                [extent] = data_set.runs(batch, heads, tokens)
                 orders = [order[batch.start, head] for head in range(heads.start, heads.stop)]
-                self._restore_run(orders, data_set, run.position, file)
+                self._restore_heads(orders, data_set, extent.position, file)
 
     def _restore_array(self, order: Array, array: Any) -> None:
         xp = cupy if is_cupy(array) else np
@@ -99,7 +99,7 @@ class Order:
 
         self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write)
 
-    def _restore_run(self, orders: list[Array], data_set: stored.Rows, position: int, file: RawFile) -> None:
+    def _restore_heads(self, orders: list[Array], data_set: stored.Rows, position: int, file: RawFile) -> None:
         """Restore the heads that are stored together at ``position``; in most files, that is one head.
 
         Interleaved heads are restored together, so that each byte is read once.

@@ -19,9 +19,10 @@ from ..bounds.token_tables import with_tokens
 from ..inputs.file_arrays import Array, FileArray, Vector, flat
 from ..inputs.reading import COPY_SHARE, Head, Resources, each_block, key_head_of, read_heads, stored_together
 from ..inputs.scratch import ScratchFile, ScratchSource
+from .memory_table import WEIGHTS, MemoryTable
 from .permutation import PlacedRows, permuted, scatter
-from .residency import MAX_CACHE_BYTES, Copy, Sorting
 from .restoring import Order, Scores
+from .sort_inputs import Copy, SortInputs
 
 # Returns for some heads of a batch entry the sorted place of each token.
 type Places = Callable[[int, Range], Sequence[Array]]
@@ -37,53 +38,48 @@ class _Part(NamedTuple):
 
 @dataclass(frozen=True)
 class Copier:
-    """Makes the sorted inputs where ``sorting`` has room for them."""
+    """Makes the sorted inputs where the ``table`` has room for them."""
 
-    sorting: Sorting
+    inputs: SortInputs
+    table: MemoryTable
+    resources: Resources
 
-    def run(self, orders: Sequence[Array], outputs: Mapping[str, bool]) -> Order:
+    def copy(self, orders: Sequence[Array], outputs: Mapping[str, bool]) -> Order:
         """Sort the inputs by the ``orders`` of the ``sides``. Raises StorageError if ``scratch`` has no room."""
         query_order, key_order = orders[0], orders[-1]
         places = [self._places(order) for order in orders]
         sources: dict[str, TokenSource] = {}
         arrays: dict[str, Array] = {}
-        for copy in self.sorting.copies:
+        for copy in self.inputs.copies:
             array = self._sorted_copy(copy, places[-1] if copy.like_keys else places[0])
             arrays |= dict.fromkeys(copy.names, array)
-            sources |= dict.fromkeys(copy.names, self._as_source(array, array.shape, " and ".join(copy.names)))
+            sources |= dict.fromkeys(copy.names, self._as_source(array, array.shape, copy.name))
         for name, array in self._sorted_bias_and_mask(places[-1]).items():
             batch, heads, keys, _ = array.shape
             arrays[name] = array
             sources[name] = self._as_source(array, (batch, heads, 1, keys), name)
         scores = self._scores(query_order, key_order)
         return Order(
-            Inputs(**sources),
-            arrays,
-            query_order,
-            key_order,
-            outputs,
-            self.sorting.resources,
-            self.sorting.scratch,
-            scores,
+            Inputs(**sources), arrays, query_order, key_order, outputs, self.resources, self.table.scratch, scores
         )
 
     def _scores(self, query_order: Array, key_order: Array) -> Scores | None:
         """Return the score in both orders, if it has tables of the tokens. All heads then share one order."""
-        if self.sorting.keys.tables is None:
+        if self.inputs.keys.tables is None:
             return None
-        asked = self.sorting.keys.tables.score
+        asked = self.inputs.keys.tables.score
         keys = key_order[0, 0]
         queries = keys if query_order is key_order else query_order[0, 0]
         return Scores(asked, with_tokens(asked, queries, keys))
 
     def _places(self, order: Array) -> Places:
         """Return the inverse of an ``order``. In memory, it is made again for the few heads that are read together."""
-        if not self.sorting.spills_points:
-            return partial(_inverse, cast(np.ndarray, order), self.sorting.resources)
+        if not self.table.spills_points:
+            return partial(_inverse, cast(np.ndarray, order), self.resources)
         batch, heads, tokens = order.shape
 
         def numbers(of_head: Array) -> Iterator[PlacedRows]:
-            for some in self.sorting.resources.slices(tokens, 8):
+            for some in self.resources.slices(tokens, 8):
                 yield PlacedRows(of_head[some.slice], np.arange(some.start, some.stop, dtype=np.int32)[:, None])
 
         parts = (
@@ -97,10 +93,10 @@ class Copier:
     def _sorted_copy(self, copy: Copy, places: Places) -> Array:
         """Return the elements of a ``copy`` with the tokens of each head at their ``places``."""
         source = copy.source
-        in_file = self.sorting.lies_in_file(copy)
+        in_file = self.table.in_file(copy.name)
         # Half of the spare memory is for the rows that are put in order through a file.
-        reading_bytes = self.sorting.spare_bytes // 2 if in_file else self.sorting.spare_bytes
-        resources = self.sorting.resources.scaled(COPY_SHARE / len(self.sorting.copies) / math.prod(source.shape[:3]))
+        reading_bytes = self.table.sorting_bytes // 2 if in_file else self.table.sorting_bytes
+        resources = self.resources.scaled(COPY_SHARE / len(self.inputs.copies) / math.prod(source.shape[:3]))
 
         def blocks(batch: int, heads: Range) -> Iterator[PlacedRows]:
             _, _, tokens, dim = source.shape
@@ -118,28 +114,28 @@ class Copier:
 
     def _sorted_bias_and_mask(self, places: Places) -> dict[str, Array]:
         """Return any bias and booleans of the keys of each query head, as (batch, heads, keys, 1)."""
-        batch, heads, _, _ = self.sorting.queries.points.shape
+        batch, heads, _, _ = self.inputs.queries.points.shape
         readers: dict[str, tuple[Callable[[Head], Vector], str]] = {}
-        if self.sorting.visibility.bias is not None:
-            readers["bias"] = self.sorting.visibility.key_bias, self.sorting.keys.dtype
-        if self.sorting.needs_booleans:
-            readers[MASKS[0]] = self.sorting.visibility.visible_keys, "bool"
+        if self.inputs.visibility.bias is not None:
+            readers["bias"] = self.inputs.visibility.key_bias, self.inputs.keys.dtype
+        if self.inputs.needs_booleans:
+            readers[MASKS[0]] = self.inputs.visibility.visible_keys, "bool"
 
         def blocks(read: Callable[[Head], Vector], head: Head) -> Iterator[PlacedRows]:
-            entry, key_head = key_head_of(head, self.sorting.queries.points, self.sorting.keys.points)
+            entry, key_head = key_head_of(head, self.inputs.queries.points, self.inputs.keys.points)
             [of_head] = places(entry, Range(key_head, key_head + 1))
             vector = read(head)
-            for some in self.sorting.resources.slices(self.sorting.keys.tokens, 8):
+            for some in self.resources.slices(self.inputs.keys.tokens, 8):
                 yield PlacedRows(of_head[some.slice], vector[some.slice][:, None])
 
         arrays = {}
         for name, (read, dtype) in readers.items():
             parts = [
                 _Part(entry, Range(head, head + 1), blocks(read, (entry, head)))
-                for entry, head in self.sorting.queries.heads
+                for entry, head in self.inputs.queries.heads
             ]
-            shape = batch, heads, self.sorting.keys.tokens, 1
-            arrays[name] = self._placed(shape, np.dtype(dtype), parts, in_file=self.sorting.spills_points)
+            shape = batch, heads, self.inputs.keys.tokens, 1
+            arrays[name] = self._placed(shape, np.dtype(dtype), parts, in_file=self.table.in_file(WEIGHTS))
         return arrays
 
     def _placed(self, shape: Shape4, dtype: np.dtype, parts: Iterable[_Part], *, in_file: bool) -> Array:
@@ -155,18 +151,16 @@ class Copier:
             return array
         _, head_count, tokens, dim = shape
         row_bytes = dim * dtype.itemsize
-        file = ScratchFile(self.sorting.scratch)
+        file = ScratchFile(self.table.scratch)
         file.require_space(math.prod(shape) * dtype.itemsize)
-        room_bytes = max(self.sorting.spare_bytes // 2, self.sorting.resources.slice_bytes)
+        room_bytes = max(self.table.sorting_bytes // 2, self.resources.slice_bytes)
         for batch, heads, blocks in parts:
             start_byte = (batch * head_count + heads.start) * tokens * row_bytes
             for places, vectors in permuted(blocks, len(heads) * tokens, row_bytes, room_bytes, file, start_byte):
                 file.write(vectors, start_byte + places.start * row_bytes)
-                self.sorting.resources.advance(0)
+                self.resources.advance(0)
         file.resize(math.prod(shape) * dtype.itemsize)
-        # Two arrays of a head are probed, the keys and their weights. They share a quarter of the spare memory.
-        cache_bytes = min(self.sorting.spare_bytes // 8 // self.sorting.search_resources.threads, MAX_CACHE_BYTES)
-        return FileArray(file, 0, shape, dtype, cache_bytes)
+        return FileArray(file, 0, shape, dtype, self.table.key_cache_bytes)
 
     @staticmethod
     def _as_source(array: Array, shape: tuple[int, ...], name: str) -> TokenSource:

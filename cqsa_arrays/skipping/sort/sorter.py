@@ -8,7 +8,7 @@ one for the hidden keys of each segment. Otherwise all tokens have one slot.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from typing import NamedTuple, Protocol, cast
@@ -23,6 +23,7 @@ from ..inputs.visibility import Visibility
 from ..segments.token_segments import Segments
 from .clouds import HIDDEN, KINDS, ORDINARY, SPECIAL, UNDEFINED, kinds_of
 from .file_sort import FileSorter
+from .memory_table import MemoryTable
 from .nan_values import spoiling_keys
 from .spatial_order import CELL, sort_in_space
 from .tiers import Tiers
@@ -136,9 +137,8 @@ class Arranger:
     """Arranges queries and keys. If the problem ``is_square``, both share one order.
 
     A query with a NaN coordinate may need only the first ``keys_for_nan`` visible keys, which then become special.
-    0 means that it needs all keys. Reading the inputs takes up to ``spare_bytes``. If the heads ``share_order``,
-    they have the same points and show the same queries. If it ``spills``, the orders lie in files that ``new_store``
-    makes, and a head that exceeds the spare bytes is sorted through files in ``scratch``.
+    0 means that it needs all keys. If the heads ``share_order``, they have the same points and show the same queries.
+    If the ``table`` puts the points in files, a head that exceeds its working memory is sorted through files.
     """
 
     queries: Side
@@ -148,23 +148,20 @@ class Arranger:
     keys_for_nan: int
     factors: np.ndarray
     resources: Resources
-    spare_bytes: int
     segments: Segments | None
     share_order: bool
-    spills: bool
-    new_store: Callable[[], Store]
-    scratch: str | None
+    table: MemoryTable
 
-    def run(self) -> tuple[Arrangement, ...]:
+    def arrange(self) -> tuple[Arrangement, ...]:
         """Return the arrangements of the queries and of the keys, or their common one. Raises NoSkipping."""
         # To save memory, ``order`` holds the flags of the tokens first, then their groups, and only then the order.
         slots = slot_count(self.segments)
-        of_queries = Arrangement.empty(self.queries, slots, self.new_store())
-        self.queries.flag_all(of_queries.order, self.resources, self.spare_bytes)
+        of_queries = Arrangement.empty(self.queries, slots, self.table.order_store())
+        self.queries.flag_all(of_queries.order, self.resources, self.table.sorting_bytes)
         with_undefined = {head for head in self.queries.heads if self._mark_queries(head, of_queries.order[head])}
 
-        of_keys = Arrangement.empty(self.keys, slots, self.new_store())
-        self.keys.flag_all(of_keys.order, self.resources, self.spare_bytes)
+        of_keys = Arrangement.empty(self.keys, slots, self.table.order_store())
+        self.keys.flag_all(of_keys.order, self.resources, self.table.sorting_bytes)
         for head in self.keys.heads:
             self._mark_keys(head, of_keys.order[head], with_undefined)
 
@@ -271,9 +268,9 @@ class Arranger:
     def _sorter(self, side: Side, head: Head, order: Array) -> Sorter:
         sides = 1 if self.is_square else 2
         resources = self.resources.scaled(SORT_SHARE / sides / len(side.heads))
-        if not self.spills or sorts_in_memory(side, self.spare_bytes):
+        if not self.table.spills_points or sorts_in_memory(side, self.table.sorting_bytes):
             return _MemorySorter(side, head, order, self.factors, resources)
-        return FileSorter(side, head, order, self.factors, resources, self.spare_bytes, self.scratch)
+        return FileSorter(side, head, order, self.factors, resources, self.table.sorting_bytes, self.table.scratch)
 
     @property
     def _own_segments(self) -> Segments | None:

@@ -23,9 +23,9 @@ def is_in_spatial_order(side: Side, head: Head, segments: Segments, factors: np.
     if side.tokens <= MAX_NEARER:
         return False
     places = [(2 * trial + 1) * (side.tokens - STEP) // (2 * TRIALS) for trial in range(TRIALS)]
-    runs = np.stack([read_block(side.points, head, Range(place, place + STEP), side.dtype) for place in places])
-    points = runs[:, :1]
-    limits = np.square((runs - points) * factors).sum(axis=2).max(axis=1)
+    trials = np.stack([read_block(side.points, head, Range(place, place + STEP), side.dtype) for place in places])
+    points = trials[:, :1]
+    limits = np.square((trials - points) * factors).sum(axis=2).max(axis=1)
 
     ids = segments.of_tokens(side.axis, head[0])
     trial_ids = ids.take(np.array(places))[:, None]

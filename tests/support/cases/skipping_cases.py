@@ -1,12 +1,14 @@
 """Hostile clouds of points, and a way to make small calls skip."""
 
 import inspect
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import first_pass, point_pass, window_pass
+from cqsa_arrays.skipping import first_pass, forecast, point_search, window_pass
+from cqsa_arrays.skipping.accounting import Account, Spill
 from cqsa_arrays.skipping.search import near_keys
 from cqsa_arrays.skipping.segments import token_segments
 
@@ -69,9 +71,9 @@ def verdicts(monkeypatch):
     """Calls of any size skip. The list gets the method of each first pass, and the share of the pairs that it left."""
     monkeypatch.setattr(first_pass, "MIN_TOKEN_PAIRS", dict.fromkeys(first_pass.MIN_TOKEN_PAIRS, 0))
     monkeypatch.setattr(first_pass, "MIN_SAVED_FLOPS", 0)
-    monkeypatch.setattr(point_pass, "MIN_FAR_SHARE", 0)
+    monkeypatch.setattr(forecast, "MIN_FAR_SHARE", 0)
     monkeypatch.setattr(near_keys, "COSTLY_KEYS", 50)
-    monkeypatch.setattr(point_pass, "RUN_FLOPS", 0)
+    monkeypatch.setattr(point_search, "RUN_FLOPS", 0)
     monkeypatch.setattr(token_segments, "MIN_SEARCHED_LABEL_PAIRS", 2500)
     monkeypatch.setattr(token_segments, "MIN_SEARCHED_PAIRS", 2500)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
@@ -80,11 +82,25 @@ def verdicts(monkeypatch):
 
     def recorded(self):
         verdict = run(self)
-        seen.append((verdict.method, self._count(verdict.live) / self._pairs))
+        seen.append((verdict.method, self._count(verdict.live) / self.pairs))
         return verdict
 
     monkeypatch.setattr(first_pass.FirstPass, "run", recorded)
     return seen
+
+
+def spill(patch, spare_bytes, strip_rows):
+    """Let a small call work as a large one does in a small budget."""
+    table_of = Account.table
+
+    def table(self, settings):
+        table = table_of(self, settings)
+        return replace(table, tree=table.tree._replace(in_file=True), max_runs=100) if table.may_spill else table
+
+    patch.setattr(Account, "spill", property(lambda self: Spill.POINTS if self.may_spill else Spill.VALUES))
+    patch.setattr(Account, "_spare_bytes", spare_bytes)
+    patch.setattr(Account, "table", table)
+    patch.setattr(point_search, "strip_rows", lambda *_: strip_rows)
 
 
 def skipped(verdicts, method, passes=1, share=0.6):

@@ -1,0 +1,240 @@
+"""Decides what a search for near keys holds in memory and what in files. Pure arithmetic: nothing is read.
+
+Each array is a ``Term``. To add one, list it in ``Account._terms`` with the level from which it spills.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from typing import NamedTuple
+
+from .first_pass import RESERVED_SHARE
+from .inputs.reading import Resources
+from .search.boxes import Tree
+from .search.key_runs import FOUND_RUN_BYTES
+from .search.search_settings import Settings
+from .sort.file_sort import FileSorter
+from .sort.memory_table import ORDERS, WEIGHTS, MemoryTable, Term, bytes_in_files, bytes_in_memory
+from .sort.permutation import PLACE_BYTES
+from .sort.sort_inputs import SortInputs
+from .sort.sorter import GROUPS, slot_count, sorts_in_memory
+
+# The sorted inputs and the mask leave one reserved share to temporary arrays, and one to the plan.
+HELD_SHARE = 1 - 2 * RESERVED_SHARE
+# At least this much of the budget, 3.5 MiB, is left to the plan, so that it has room for its smallest blocks.
+MIN_PLAN_BYTES = 7 << 19
+# The memory for each query that must be left for the mask. With less, thousands of queries would share their keys.
+MIN_MASK_BYTES = 1
+# If sorted inputs are on disk, the mask gets only one of this many parts of its room. The rest goes to the plan: the
+# smaller its blocks, the more often it reads the file.
+ROOM_PARTS_WITH_DISK = 3
+# The memory of each sorted id that kernels compare: its table, their copies, and the arrays from which these are made.
+COMPARED_ID_BYTES = 32
+# A level of a tree has at most this many arrays, each of which needs pages if it lies in a file.
+ARRAYS_PER_LEVEL = 7
+MAX_CACHE_BYTES = 2 << 20
+# A search of points in files has only as many threads as get slices of this size.
+PAGING_SLICE_BYTES = 512 << 10
+# A job stores about this many bytes of runs for each query.
+STORED_RUN_BYTES = 4
+
+
+class Spill(IntEnum):
+    """How much lies in files. Each level includes those below it."""
+
+    NOTHING = 0
+    VALUES = 1  # the inputs besides q and k
+    POINTS = 2  # also q and k, their orders and the weights of the keys
+
+
+class Room(NamedTuple):
+    """The memory of a pass, and the folder of its files."""
+
+    held_bytes: int  # for the sorted inputs and the mask, which stay while the call computes
+    peak_bytes: int  # during the pass, when no plan runs
+    resources: Resources
+    scratch: str | None
+    may_spill: bool  # whether the kernel can compute in strips, without which only values can lie in files
+    run_bytes: int  # what a run takes in a mask
+
+
+@dataclass(frozen=True)
+class Account:
+    """Fits the sorted ``inputs``, their tree and their runs into a ``room``."""
+
+    inputs: SortInputs
+    room: Room
+
+    def table(self, settings: Settings) -> MemoryTable:
+        """Return the table of a search with these ``settings``."""
+        terms = self._terms(self.spill) if settings.sorts else ()
+        may_spill = self.may_spill and settings.sorts
+        keys = self.inputs.keys
+        has_weights = self.inputs.visibility.has_weights
+        tree_bytes = Tree.size_bytes(keys.tokens, settings.cell, keys.point_bytes, has_weights=has_weights)
+        bytes_beside_tree = self.room.peak_bytes - tree_bytes - self._searching_bytes(sorts=settings.sorts)
+        mask_room_bytes = self.room.held_bytes - bytes_in_memory(terms)
+        runs_room_bytes = mask_room_bytes // ROOM_PARTS_WITH_DISK if bytes_in_files(terms) else mask_room_bytes
+        resources = self._search_resources if settings.sorts else self.room.resources
+        tree_arrays = ARRAYS_PER_LEVEL * keys.tokens.bit_length()
+        return MemoryTable(
+            terms=terms,
+            tree=Term("tree", tree_bytes, in_file=may_spill and bytes_beside_tree < 0),
+            scratch=self.room.scratch,
+            sorting_bytes=self._spare_bytes,
+            search_resources=resources,
+            # The pages of the keys and of their weights share a quarter of the spare memory, and the tree's get half.
+            key_cache_bytes=min(self._spare_bytes // 8 // resources.threads, MAX_CACHE_BYTES),
+            tree_cache_bytes=min(self._spare_bytes // 2 // (tree_arrays * resources.threads), MAX_CACHE_BYTES),
+            mask_room_bytes=mask_room_bytes,
+            run_bytes=self.room.run_bytes,
+            max_runs=min(bytes_beside_tree // FOUND_RUN_BYTES, runs_room_bytes // self.room.run_bytes),
+            may_spill=may_spill,
+        )
+
+    def _terms(self, spill: Spill) -> tuple[Term, ...]:
+        """Return the arrays that stay while the call computes, and where they lie at this level."""
+        inputs = self.inputs
+        tables = inputs.keys.tables
+        spills_points = spill >= Spill.POINTS
+        return (
+            *(
+                Term(copy.name, copy.size_bytes, in_file=spills_points if copy.is_points else spill >= Spill.VALUES)
+                for copy in inputs.copies
+            ),
+            Term(ORDERS, sum(4 * len(side.heads) * side.tokens for side in inputs.sides), in_file=spills_points),
+            Term(WEIGHTS, inputs.weight_bytes * len(inputs.queries.heads) * inputs.keys.tokens, in_file=spills_points),
+            Term("tables of the score", 0 if tables is None else tables.table_bytes, in_file=False),
+            Term("sizes of the groups", self._group_bytes, in_file=False),
+            Term("segments", self._segment_bytes, in_file=False),
+        )
+
+    @property
+    def may_spill(self) -> bool:
+        """Whether the points may lie in files. Kernels that compare the ids of segments need them in memory."""
+        segments = self.inputs.segments
+        return self.room.may_spill and not (segments is not None and segments.are_inverse)
+
+    @property
+    def spill(self) -> Spill:
+        """The lowest level that fits. Values need half of the room to pass through their files."""
+        if self._peak_bytes(Spill.NOTHING) <= self.room.held_bytes:
+            return Spill.NOTHING
+        if self.may_spill and self._peak_bytes(Spill.VALUES) > self.room.held_bytes // 2:
+            return Spill.POINTS
+        return Spill.VALUES
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of the orders and of the sorted inputs."""
+        return bytes_in_memory(self._terms(self.spill))
+
+    @property
+    def lacking_bytes(self) -> int:
+        """How much more room sorting needs; at most 0 if it fits."""
+        mask_bytes = 0 if self.may_spill else MIN_MASK_BYTES * self._rows
+        lacking_held_bytes = self.held_bytes + mask_bytes - self.room.held_bytes
+        return max(lacking_held_bytes, self._peak_bytes(self.spill) - self.room.peak_bytes)
+
+    @property
+    def _rows(self) -> int:
+        return len(self.inputs.queries.heads) * self.inputs.queries.tokens
+
+    @property
+    def _order_bytes(self) -> int:
+        """The size of the orders with the sizes of their groups."""
+        [orders] = (term for term in self._terms(Spill.NOTHING) if term.name == ORDERS)
+        return orders.size_bytes + self._group_bytes
+
+    @property
+    def _group_bytes(self) -> int:
+        segments = self.inputs.segments
+        head_bytes = 0 if segments is None else 8 * GROUPS * slot_count(segments)
+        return head_bytes * sum(len(side.heads) for side in self.inputs.sides)
+
+    @property
+    def _segment_bytes(self) -> int:
+        inputs = self.inputs
+        if inputs.segments is None:
+            return 0
+        size_bytes = inputs.segments.held_bytes
+        if inputs.segments.are_inverse:
+            size_bytes += COMPARED_ID_BYTES * len(inputs.queries.heads) * (inputs.queries.tokens + inputs.keys.tokens)
+        return size_bytes
+
+    def _peak_bytes(self, spill: Spill) -> int:
+        """Return the most memory in use while the tokens are sorted and the inputs are copied."""
+        inputs = self.inputs
+        held_bytes = bytes_in_memory(self._terms(spill))
+        if spill == Spill.POINTS:
+            readers = 2 * inputs.queries.points.shape[1] // inputs.keys.points.shape[1]  # of the bias and of the flags
+            return held_bytes + inputs.visibility.streaming_bytes(readers)
+        tokens = max(inputs.queries.tokens, inputs.keys.tokens)
+        # Sorting takes an int64 for each token of one head. Copying takes an int32 in each head that is read at once.
+        heads_at_once = max(min(copy.source.cell[1], copy.source.shape[1]) for copy in inputs.copies)
+        index_bytes = max(8, 4 * heads_at_once) * tokens
+        order_bytes = self._order_bytes
+        sorting_bytes = order_bytes + max(order_bytes, tokens * inputs.keys.point_bytes) + self._segment_bytes
+        return max(held_bytes, sorting_bytes) + index_bytes + inputs.visibility.size_bytes
+
+    @property
+    def _spare_bytes(self) -> int:
+        return max(0, self.room.peak_bytes - self._peak_bytes(self.spill))
+
+    def _searching_bytes(self, *, sorts: bool) -> int:
+        """Return the memory that a search holds besides its tree and its runs."""
+        inputs = self.inputs
+        if not sorts:
+            return inputs.visibility.size_bytes
+        if self.spill == Spill.POINTS:
+            return self.held_bytes + self._spare_bytes // 2  # that half is for pages
+        kind_bytes = inputs.queries.tokens + inputs.keys.tokens  # one for each token
+        return self.held_bytes + inputs.visibility.size_bytes + kind_bytes
+
+    @property
+    def _search_resources(self) -> Resources:
+        """The resources of a search in sorted order. Threads with few pages each would mostly wait for each other."""
+        resources = self.room.resources
+        if self.spill < Spill.POINTS:
+            return resources
+        all_slices_bytes = resources.threads * resources.slice_bytes
+        threads = max(1, min(resources.threads, all_slices_bytes // PAGING_SLICE_BYTES))
+        return replace(resources, threads=threads, slice_bytes=all_slices_bytes // threads)
+
+    def disk_bytes(self, output_bytes: Mapping[str, int], along_keys: Mapping[str, bool], *, durable: bool) -> int:
+        """Return about how much disk space a sorted call takes besides its outputs, which have these sizes."""
+        size_bytes = self.scratch_bytes(output_bytes, along_keys)
+        if self.spill == Spill.POINTS:  # the runs spill too, in half the size that a job stores
+            size_bytes += self.stored_run_bytes // 2
+        if durable:  # a job stores its findings, and restores the order in a copy of the outputs
+            size_bytes += self.stored_run_bytes + self._order_bytes + sum(output_bytes.values())
+        return size_bytes
+
+    @property
+    def stored_run_bytes(self) -> int:
+        """About the size of the runs in the folder of a job."""
+        return STORED_RUN_BYTES * self._rows
+
+    def scratch_bytes(self, output_bytes: Mapping[str, int], along_keys: Mapping[str, bool]) -> int:
+        """Return the peak size of the scratch files, without the runs, if outputs of these sizes are restored."""
+        terms = self._terms(self.spill)
+        staying_bytes = bytes_in_files(terms) + (self._group_bytes if self.spill == Spill.POINTS else 0)
+        in_files = {term.name for term in terms if term.in_file}
+        spilled = [copy.source for copy in self.inputs.copies if copy.name in in_files]
+        rows = max((min(source.cell[1], source.shape[1]) * source.shape[2] for source in spilled), default=0)
+        making_bytes = staying_bytes + PLACE_BYTES * rows
+        if self.spill == Spill.POINTS:
+            large_sides = [side for side in self.inputs.sides if not sorts_in_memory(side, self._spare_bytes)]
+            making_bytes = self._order_bytes + max([making_bytes, *map(FileSorter.disk_bytes, large_sides)])
+        return max(making_bytes, staying_bytes + self._restoring_bytes(output_bytes, along_keys))
+
+    def _restoring_bytes(self, output_bytes: Mapping[str, int], along_keys: Mapping[str, bool]) -> int:
+        """Return the size of the file through which outputs return to the caller's order, one at a time."""
+        file_bytes = 0
+        for name, size_bytes in output_bytes.items():
+            if size_bytes > self._spare_bytes:
+                side = self.inputs.keys if along_keys[name] else self.inputs.queries
+                file_bytes = max(file_bytes, size_bytes + PLACE_BYTES * len(side.heads) * side.tokens)
+        return file_bytes

@@ -1,0 +1,73 @@
+"""The record that says which arrays of a search lie in memory and which in files. ``accounting.py`` fills it in."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ..inputs.file_arrays import Store
+from ..inputs.reading import Resources
+
+# The names of the terms that the sort looks up. The term of a sorted input has the name of its ``Copy``.
+ORDERS = "orders"
+WEIGHTS = "weights of the keys"
+
+
+class Term(NamedTuple):
+    """An array, or several of one kind."""
+
+    name: str
+    size_bytes: int
+    in_file: bool
+
+
+def bytes_in_memory(terms: Iterable[Term]) -> int:
+    """Return the size of those ``terms`` that lie in memory."""
+    return sum(term.size_bytes for term in terms if not term.in_file)
+
+
+def bytes_in_files(terms: Iterable[Term]) -> int:
+    """Return the size of those ``terms`` that lie in files."""
+    return sum(term.size_bytes for term in terms if term.in_file)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MemoryTable:
+    """Where the arrays of one search lie, and how much memory each of its steps may take."""
+
+    terms: tuple[Term, ...]  # the arrays that stay while the call computes; none in stored order
+    tree: Term  # of one head, while it is searched
+    scratch: str | None  # the folder of the files
+    sorting_bytes: int  # the working memory of the sort, beside the terms
+    search_resources: Resources
+    key_cache_bytes: int  # the pages that each thread keeps of the keys in a file, and of their weights
+    tree_cache_bytes: int  # the same for each array of a tree in a file
+    mask_room_bytes: int  # what the terms leave to the mask, or to a strip
+    run_bytes: int  # what a run takes in a mask
+    max_runs: int  # in memory
+    may_spill: bool  # whether further runs go to files, so that the call computes in strips
+
+    @property
+    def held_bytes(self) -> int:
+        return bytes_in_memory(self.terms)
+
+    @property
+    def disk_bytes(self) -> int:
+        return bytes_in_files(self.terms)
+
+    def in_file(self, name: str) -> bool:
+        return any(term.in_file for term in self.terms if term.name == name)
+
+    @property
+    def spills_points(self) -> bool:
+        """Whether even the points lie in files, with their orders."""
+        return self.in_file(ORDERS)
+
+    def order_store(self) -> Store:
+        """Return a store for the order of the queries or of the keys."""
+        return Store(self.scratch, cache_bytes=0) if self.in_file(ORDERS) else Store()
+
+    def tree_store(self) -> Store:
+        """Return a store for the tree of one head."""
+        return Store(self.scratch, self.tree_cache_bytes) if self.tree.in_file else Store()
