@@ -115,6 +115,7 @@ def _pass_with(checked: Pass, visibility: Visibility, tables: TokenTables | None
         break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
         uses=request.state.expected_runs,
         may_spill=may_spill,
+        interleaves_heads=isinstance(request.out, str) and checked.rows.layout.of_result.tokens_outside_heads,
         advance=checked.advance or FirstPass.advance,
     )
 

@@ -60,7 +60,8 @@ class Options:
         Number of threads. By default there is one for each processor that the process may use, unless more threads
         would exceed the budget or would not speed up the call. The environment variable ``OMP_NUM_THREADS`` limits
         this default for a call on the CPU that is not durable. The number of threads does not change the result of a
-        given plan, but under a tight budget it can lead to a different plan, which rounds differently.
+        given plan, but under a tight budget it can lead to a different plan, which rounds differently. A call that
+        may skip distant points uses fewer threads than it is given, if they do not fit the budget.
     kernel : {"auto", "vector", "numba"}, default "auto"
         Which CPU kernel to use. "vector" is the fast kernel. "numba" computes `attention`, `statistics` and
         `log_sum_exp` with plain float64 loops, and is much slower. Both imply ``device="cpu"``. "auto" uses the vector

@@ -19,6 +19,7 @@ from ..planner.paging import choose_on
 from ..planner.protocols import Compiled
 from ..planner.spare import with_spare_memory
 from ..planner.symmetry import SYMMETRIC, is_symmetric
+from ..scoring.scores.score import Distance
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
 from ..system.gpu_scope import USE_THE_CPU
@@ -71,7 +72,7 @@ def _plan_as_posed(
     )
     leaves_choice_open = options.cover == "auto" and chunks is None and lanes == 1 and not begun
     is_tunable = problem.skipping is None and not Compiled.of(problem.reduction).uses_numba
-    plan, machine = _with_threads(plan_on, options, gpu, lanes)
+    plan, machine = _with_threads(plan_on, problem, options, gpu, lanes)
     tuned_choices = tuned(problem, budget, machine, gpu) if leaves_choice_open and is_tunable else None
     if tuned_choices:
         plan = adopt_plan(problem, budget, machine, plan.device, tuned_choices, "the fastest that cqsa tune has tried")
@@ -96,11 +97,23 @@ def _choose_within(problem: Problem, budget: Budget, machine: Machine, **choices
 
 
 def _with_threads(
-    plan_on: Callable[[Machine], Plan], options: Options, gpu: Gpu | None, lanes: int
+    plan_on: Callable[[Machine], Plan], problem: Problem, options: Options, gpu: Gpu | None, lanes: int
 ) -> tuple[Plan, Machine]:
-    """Return a plan and its machine. On the CPU, it has the threads of the options, or else as many as fit."""
+    """Return a plan and its machine. On the CPU, it has the threads of the options, or else as many as fit.
+
+    A call that may skip distant points uses fewer threads than it is given if these do not fit, so that the threads
+    never decide which pairs it computes.
+    """
     machine = arguments.machine(options, gpu)
-    plan = plan_on(machine) if gpu or options.threads else fit_threads(plan_on, machine, lanes)
+    if gpu is None and not options.threads:
+        plan = fit_threads(plan_on, machine, lanes)
+    else:
+        try:
+            plan = plan_on(machine)
+        except BudgetError:
+            if gpu is not None or not (options.skip and isinstance(problem.definition.score, Distance)):
+                raise
+            plan = fit_threads(plan_on, machine, lanes)
     return plan, replace(machine, threads=plan.chosen.residency.threads)
 
 
@@ -135,7 +148,7 @@ def adopted_plan(
         threads = min(threads, MAX_UPGRADE_THREADS)
     allowance = threads * UPGRADE_BYTES_PER_THREAD if may_exceed and job.is_of_another_release else 0
     plan_on = partial(adopt_plan, problem, budget, device=device, stored=job.chosen, allowance_bytes=allowance)
-    plan, machine = _with_threads(plan_on, options, gpu, job.lanes)
+    plan, machine = _with_threads(plan_on, problem, options, gpu, job.lanes)
     return _completed(replace(plan, deal=job.deal), machine, options, gpu, job.lanes)
 
 

@@ -13,22 +13,24 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 
 from ..durable.records.folder import JobFolder
 from ..durable.records.job_record import JobRecord
 from ..durable.records.near_key_files import begins_afresh
 from ..engine.progress import ShareBar
-from ..planner import Plan
+from ..planner import Plan, Problem, choose
 from ..planner.protocols import Scored
 from ..skipping.earlier_verdicts import pass_for
 from ..skipping.errors import NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance
-from ..skipping.inputs.scratch import ScratchFile, closing_files_on_error
+from ..skipping.inputs.scratch import STAGE_BYTES, ScratchFile, closing_files_on_error
 from ..skipping.point_pass import PointPass
 from ..skipping.search.search_settings import SORTED
 from ..skipping.verdict import Verdict
 from ..storage import Check, never_stop
 from ..storage.sources.disk_allowance import warn_if_in_ram
+from ..storage.sources.inputs import Inputs
 from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
@@ -38,6 +40,7 @@ from ..system.workers import raise_if_dropped
 from . import arguments
 from .disk_space import limit_caches
 from .first_pass import first_pass_of, is_large
+from .large_reads import with_reads
 from .netcdf_caches import fit_netcdf_caches
 from .origins import output_tables
 from .plans import adopted_plan
@@ -181,6 +184,7 @@ def _run_first_pass(job: Job, bar: ShareBar) -> Job:
         first = _allowed_pass(job)
         wait_for_inputs(job)
         first = _sampled(job, first)
+        _require_room_for_a_plan(job, first)
         if job.request.options.progress:
             logger.info("reading the inputs once, to find the pairs that cannot matter")
         _reserve_space(job, first)
@@ -192,6 +196,7 @@ def _run_first_pass(job: Job, bar: ShareBar) -> Job:
     except BudgetError as error:
         logger.info("every pair is computed, because the budget is too small to skip: %s", error)
         reason = NoRoomToSkip("the budget is too small for a plan beside the sorted points or their mask")
+        reason.needed_bytes = error.needed_bytes
         clear_plan_caches()  # they hold the sorted inputs
     else:
         verdict = decided.plan.problem.skipping
@@ -202,6 +207,21 @@ def _run_first_pass(job: Job, bar: ShareBar) -> Job:
         return decided
     warn_of_most_pairs(job, reason)
     return _with_all_pairs(job, str(reason))
+
+
+def _require_room_for_a_plan(job: Job, first: FirstPass) -> None:
+    """Raise BudgetError before a sort through files, if no plan would fit even beside the shortest strips."""
+    held_bytes = first.least_held_bytes if isinstance(first, PointPass) else 0
+    if not held_bytes:
+        return
+    dense = job.plan.problem
+    sorted_copy = partial(
+        replace, in_place=True, same_as="", pieces=None, staging_bytes=STAGE_BYTES, held_bytes=0, touched_bytes=0
+    )
+    problem = dense.with_operands(**{name: sorted_copy(operand) for name, operand in dense.inputs})
+    result = replace(dense.result, earlier_bytes=dense.result.earlier_bytes + held_bytes)
+    one_thread = replace(arguments.machine(job.request.options, None), threads=1)
+    choose(replace(problem, result=result), job.plan.budget, one_thread, cover="rectangular", chunks=None, device="cpu")
 
 
 def _with_all_pairs(job: Job, reason: str) -> Job:
@@ -250,29 +270,30 @@ def _plan_with_verdict(
 ) -> Job:
     """Return the job with the verdict that ``find`` gets from ``first``, or unchanged if there is none.
 
-    Many threads, or the strips and the plan of a ``record`` from another budget, may leave no room for sorted inputs
-    that seemed to fit. The verdict is then found once more, with these in files.
+    If no plan fits beside that verdict, more of it goes to files, and then its strips become shorter.
     """
+    is_begun = record is not None
     verdict = find(first)
-    if verdict is None:
-        return job
-    try:
-        decided = with_verdict(job, verdict)
-        if record is not None and verdict.strip_rows and not job.request.dry_run:
-            _require_room_to_resume(decided, record)
-    except BudgetError as error:
-        free_bytes = job.plan.budget.memory_bytes - (error.needed_bytes - verdict.held_bytes)
-        if not (first.may_spill and first.max_held_bytes is None and 0 < free_bytes < verdict.held_bytes):
-            raise
-    else:
-        logger.info("skipping leaves %.2g%% of the pairs", 100 * first.live_share(verdict))
-        return _reserve_space(decided, first)
-    decided = job
-    del verdict
-    _free_sorted_inputs()
-    first = replace(first, max_held_bytes=free_bytes // 2)  # the other half is for stored strips, and for their rows
-    _reserve_space(job, first)
-    return _plan_with_verdict(job, first, find)
+    while verdict is not None:
+        try:
+            if record is not None:
+                _require_room_to_resume(job, verdict, record)
+            decided = _reserve_space(with_verdict(job, verdict), first)
+        except BudgetError as error:
+            free_bytes = job.plan.budget.memory_bytes - (error.needed_bytes - verdict.held_bytes)
+            lean = first.leaner(verdict, free_bytes, is_begun=is_begun) if isinstance(first, PointPass) else None
+            if lean is None:
+                raise
+        else:
+            logger.info("skipping leaves %.2g%% of the pairs", 100 * first.live_share(verdict))
+            return decided
+        first = lean
+        verdict = None if verdict.order is None else lean.moved(verdict, is_begun=is_begun)
+        _free_sorted_inputs()
+        if verdict is None:  # it was in stored order
+            _reserve_space(job, first)
+            verdict = find(first)
+    return job
 
 
 def _free_sorted_inputs() -> None:
@@ -281,42 +302,55 @@ def _free_sorted_inputs() -> None:
     gc.collect()
 
 
-def _require_room_to_resume(job: Job, record: JobRecord) -> None:
-    """Raise BudgetError if the plan of ``record`` does not fit."""
-    plan = job.plan
+def _require_room_to_resume(job: Job, verdict: Verdict, record: JobRecord) -> None:
+    """Raise BudgetError if the plan of ``record`` does not fit on the CPU. A new plan might need less."""
+    if job.gpus or job.request.dry_run:
+        return
+    problem = with_reads(_problem_with(job, verdict), _inputs_of(job, verdict), None, has_room=False)
     with suppress(KeyError, TypeError, ValueError, ZeroDivisionError):  # opening the job reports a damaged record
-        adopted_plan(plan.problem, plan.budget, job.request.options, job.gpu, plan.device, record)
+        adopted_plan(problem, job.plan.budget, job.request.options, None, job.plan.device, record)
 
 
 def _reserve_space(job: Job, first: FirstPass) -> Job:
     """Keep the inputs' caches out of the disk space and RAM of ``first``. The returned plan counts the disk space."""
     job = replace(job, plan=replace(job.plan, skipping_disk_bytes=_disk_bytes(job, first)))
     limit_caches(job)
-    if job.plan.problem.skipping is None:  # the points are still to be sorted
-        _require_scratch_space(job, first)
+    _require_scratch_space(job, first)
     fit_netcdf_caches(job.inputs, job.plan, first.unused_bytes)
     return job
 
 
 def _require_scratch_space(job: Job, first: FirstPass) -> None:
-    """Raise StorageError if the scratch files of ``first`` cannot fit. Warn if they take much RAM."""
+    """Raise StorageError if the scratch files of ``first`` cannot fit. Warn if they take much RAM.
+
+    It is called before the sort, and again before the first row is computed, when only one file is still to come.
+    """
     options = job.request.options
     # Another process may restore the order of a job's outputs, and a restart first frees the files of the old job.
     restores = not options.durable or (is_new(job.request) and options.lanes == 1 and not options.restart)
-    needed_bytes = first.scratch_bytes({output.name: output.size_bytes for output in job.outputs if restores})
+    sizes = {output.name: output.size_bytes for output in job.outputs if restores}
+    verdict = job.plan.problem.skipping
+    needed_bytes = first.scratch_bytes(sizes) if verdict is None else first.restoring_bytes(verdict, sizes)
     if needed_bytes:
         ScratchFile(first.scratch).require_space(needed_bytes)
     budget_bytes = job.plan.budget.host_bytes or job.plan.budget.memory_bytes
-    if needed_bytes > budget_bytes:
+    if verdict is None and needed_bytes > budget_bytes:
         warn_if_in_ram("the sorted points", first.scratch or tempfile.gettempdir(), budget_bytes)
 
 
 def with_verdict(job: Job, verdict: Verdict) -> Job:
     """Plan the job again, with the verdict's mask of live pairs, and its sorted inputs if it has any."""
-    dense = job.plan.problem
-    inputs = job.inputs if verdict.order is None else verdict.order.inputs
-    attention = verdict.applied_to(dense.definition)
-    problem = arguments.build_problem(dense.reduction, inputs, dense.result, attention, job.gpu)
-    plan = plan_problem(replace(job, inputs=inputs), problem.with_skipping(verdict), job.gpus)
+    plan = plan_problem(replace(job, inputs=_inputs_of(job, verdict)), _problem_with(job, verdict), job.gpus)
     # The plan may be the cached one of another thread, whose verdict is equal but has other sorted values.
     return replace(job, plan=replace(plan, problem=replace(plan.problem, skipping=verdict)))
+
+
+def _problem_with(job: Job, verdict: Verdict) -> Problem:
+    dense = job.plan.problem
+    inputs = _inputs_of(job, verdict)
+    attention = verdict.applied_to(dense.definition)
+    return arguments.build_problem(dense.reduction, inputs, dense.result, attention, job.gpu).with_skipping(verdict)
+
+
+def _inputs_of(job: Job, verdict: Verdict) -> Inputs:
+    return job.inputs if verdict.order is None else verdict.order.inputs

@@ -9,7 +9,7 @@ from dataclasses import replace
 from ..scoring.masking.condition import intervals_of
 from ..scoring.ranges import Range
 from ..skipping.accounting import HELD_SHARE
-from ..skipping.errors import NoRoomToSkip, NoSkipping
+from ..skipping.errors import NoRoomToRead, NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pair_flops
 from ..skipping.obstacles import lacking_bytes, obstacles_of
 from ..skipping.verdict import Verdict
@@ -22,6 +22,8 @@ logger = logging.getLogger("cqsa_arrays")
 # Shorter calls get no warning.
 LONG_CALL_S = 10.0
 COARSE_DOUBLINGS = 2  # so do calls whose leaves have doubled less often
+# The same for a call whose budget is too small for any first pass. A few more MiB would cure it.
+BELOW_FLOOR_S = 1.0
 # No plan for the CPU expects fewer operations than this in a second, even with a costly formula.
 MIN_FLOPS_PER_S = 1e10
 
@@ -34,7 +36,15 @@ def may_need_warning(first: Pass) -> bool:
     batch, heads, queries, dim = first.inputs.q.shape
     pairs = intervals_of(attention.mask).of(0, 0).work(Range(0, queries), Range(0, first.inputs.k.shape[2]))
     value_dim = first.inputs.v.shape[3] if "v" in first.inputs.named else 0
-    return batch * heads * pairs * pair_flops(attention.score, dim, value_dim) > LONG_CALL_S * MIN_FLOPS_PER_S
+    longest_s = batch * heads * pairs * pair_flops(attention.score, dim, value_dim) / MIN_FLOPS_PER_S
+    return longest_s > LONG_CALL_S or (longest_s > BELOW_FLOOR_S and _is_below_floor(first))
+
+
+def _is_below_floor(first: Pass) -> bool:
+    try:
+        return first.request.memory is not None and not first_pass_at_best(first).fits
+    except NoSkipping:
+        return False
 
 
 def as_one_call(jobs: list[Job]) -> list[Job]:
@@ -51,7 +61,8 @@ def warn_of_most_pairs(job: Job, reason: NoSkipping) -> None:
     """Warn if a ``job`` that computes most of its pairs for this ``reason`` is long, and need not be."""
     call = job.request.state.long_call or LongCall()
     expected_s = call.expected_s or job.plan.expected_s
-    if call.has_warned or expected_s <= LONG_CALL_S or not job.request.options.skip:
+    long_s = min(BELOW_FLOOR_S, LONG_CALL_S) if isinstance(reason, NoRoomToRead) else LONG_CALL_S
+    if call.has_warned or expected_s <= long_s or not job.request.options.skip:
         return
     causes = _causes(job, reason)
     if causes:
@@ -86,19 +97,22 @@ def _causes(job: Job, reason: NoSkipping) -> str:
     for cause in obstacles_of(first, reason, job.values or first.values()):
         remedy = cause.remedy
         if isinstance(cause, NoRoomToSkip):
-            remedy = budget_remedy(job, first)
+            remedy = budget_remedy(job, first, least_bytes=cause.needed_bytes)
         sentences.append(f"{cause}. {remedy}")
     return ". Also, ".join(sentences)
 
 
-def budget_remedy(job: Job, first: FirstPass, coarse: Verdict | None = None) -> str:
+def budget_remedy(job: Job, first: FirstPass, coarse: Verdict | None = None, *, least_bytes: int = 0) -> str:
     """Name a budget of the host in which all passes of the call have room; see ``lacking_bytes``."""
     call = job.request.state.long_call or LongCall()
     if call.later_bytes:  # another pass may transpose the mask
         first = replace(first, keys_are_rows=True, may_spill=False)
     more_bytes = (lacking_bytes(first, coarse) + call.later_bytes / HELD_SHARE) / call.budget_share
     budget = job.plan.budget
-    size = f"{math.ceil(((budget.host_bytes or budget.memory_bytes) + more_bytes) / (1 << 20))}MiB"
+    size_bytes = (budget.host_bytes or budget.memory_bytes) + more_bytes
+    if not job.gpus:  # a GPU's plan may have lacked the memory of the device
+        size_bytes = max(size_bytes, least_bytes)
+    size = f"{math.ceil(size_bytes / (1 << 20))}MiB"
     is_of_host = isinstance(budget.origin, Choice) and budget.origin.name == "host_memory"
     choice = Choice("host_memory", size, rare=True) if job.gpus or is_of_host else Choice("memory", size)
     return f"A larger budget would do, such as {choice}"

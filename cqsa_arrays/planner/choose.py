@@ -16,7 +16,7 @@ from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice, Phrase
 from .candidates import Candidate, cqs_candidate, rectangular_candidate
 from .durability import shortest_interval_s
-from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, rectangular_candidates
+from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, max_parts, rectangular_candidates
 from .lane_division import lanes_of, shared_rows, shared_s
 from .machine import DEVICE_TILE_TOKENS, Machine
 from .memory_table import MemoryTerm, for_devices, total_bytes
@@ -414,13 +414,13 @@ def _smallest(problem: Problem, machine: Machine, cover: str, chunks: int | None
             candidates.append(cqs_candidate(problem, machine, group, states, count))
     if cover != "cqs":
         key_tiles = machine.tiles(problem.key_tokens)
-        query_tiles = machine.tiles(problem.query_tokens)
+        most_parts = max_parts(problem, machine)
         if problem.keys_in_place:
             block_tiles = {key_tiles}
         elif machine.gpu:
             block_tiles = {1, ceil_div(key_tiles, 2), key_tiles}
         else:
             block_tiles = {1}
-        for group, tiles, query_parts in product(groups, block_tiles, {1, ceil_div(query_tiles, 2), query_tiles}):
+        for group, tiles, query_parts in product(groups, block_tiles, {1, ceil_div(most_parts, 2), most_parts}):
             candidates.append(rectangular_candidate(problem, machine, group, tiles * machine.tile_tokens, query_parts))
     return candidates

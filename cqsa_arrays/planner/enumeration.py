@@ -240,6 +240,7 @@ def rectangular_candidates(
     """
     groups = head_groups(problem, gpu=machine.gpu)
     query_tiles = machine.tiles(problem.query_tokens)
+    most_parts = max_parts(problem, machine)
 
     def fits(group: tuple[int, int], key_block: int, query_parts: int, keys_stay: bool = False) -> bool:
         residency = rectangular_residency(problem, machine, group, key_block, query_parts, keys_stay=keys_stay)
@@ -257,7 +258,7 @@ def rectangular_candidates(
         for block_tiles in _key_blocks(problem, machine, budget_bytes):
             key_block = block_tiles * machine.tile_tokens
             fits_parts = partial(fits, group, key_block)
-            fewest_parts = _first_fitting(range(min_parts(problem, machine, group), query_tiles + 1), fits_parts)
+            fewest_parts = _first_fitting(range(min_parts(problem, machine, group), most_parts + 1), fits_parts)
             square_parts = ceil_div(query_tiles, block_tiles)  # makes query tiles as long as the key block
             if fewest_parts is not None:
                 for_lanes = filter(fits_parts, _parts_of_lanes(problem, machine, group, lanes, fewest_parts))
@@ -301,6 +302,14 @@ def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int
         block_tokens = block_rows // (batches * heads)
         chunk_tiles = max(1, blocks * block_tokens // machine.tile_tokens)
     return ceil_div(machine.tiles(problem.query_tokens), chunk_tiles)
+
+
+def max_parts(problem: Problem, machine: Machine) -> int:
+    """Return the most query tiles that a small budget may ask for. Each tile that cuts a strip makes it again."""
+    query_tiles = machine.tiles(problem.query_tokens)
+    if problem.strips is None:
+        return query_tiles
+    return min(query_tiles, ceil_div(problem.query_tokens, problem.strips.max_rows))
 
 
 def _chunk_blocks(problem: Problem, machine: Machine) -> int:

@@ -5,7 +5,6 @@ Each array is a ``Term``. To add one, list it in ``Account._terms`` with the lev
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import NamedTuple
@@ -15,9 +14,11 @@ from .inputs.reading import Resources
 from .search.boxes import Tree
 from .search.key_runs import FOUND_RUN_BYTES
 from .search.search_settings import Settings
+from .search.strips import MASK_BYTES, ROW_MULTIPLE, strip_bytes, strip_rows
 from .sort.file_sort import FileSorter
 from .sort.memory_table import ORDERS, WEIGHTS, MemoryTable, Term, bytes_in_files, bytes_in_memory
 from .sort.permutation import PLACE_BYTES
+from .sort.restoring import Outputs
 from .sort.sort_inputs import SortInputs
 from .sort.sorter import GROUPS, slot_count, sorts_in_memory
 
@@ -37,6 +38,12 @@ ARRAYS_PER_LEVEL = 7
 MAX_CACHE_BYTES = 2 << 20
 # A search of points in files has only as many threads as get slices of this size.
 PAGING_SLICE_BYTES = 512 << 10
+# A strip has a fixed cost, so it gets this much room beside its mask, and one of this many parts of what it would get
+# with all inputs in files. It takes them from the plan if the inputs barely fit.
+MIN_STRIP_ROOM_BYTES = 1 << 20
+STRIP_ROOM_PARTS = 4
+# Most searches find fewer runs for each leaf. A budget that holds this many is ample.
+AMPLE_RUNS = 8
 # A job stores about this many bytes of runs for each query.
 STORED_RUN_BYTES = 4
 
@@ -58,6 +65,7 @@ class Room(NamedTuple):
     scratch: str | None
     may_spill: bool  # whether the kernel can compute in strips, without which only values can lie in files
     run_bytes: int  # what a run takes in a mask
+    spills_all: bool  # whether all arrays lie in files that can, however much memory there is
 
 
 @dataclass(frozen=True)
@@ -79,6 +87,8 @@ class Account:
         runs_room_bytes = mask_room_bytes // ROOM_PARTS_WITH_DISK if bytes_in_files(terms) else mask_room_bytes
         resources = self._search_resources if settings.sorts else self.room.resources
         tree_arrays = ARRAYS_PER_LEVEL * keys.tokens.bit_length()
+        min_strip_bytes = max(MIN_STRIP_ROOM_BYTES, (self.room.held_bytes - MASK_BYTES) // STRIP_ROOM_PARTS)
+        strip_room_bytes = max(mask_room_bytes, MASK_BYTES + min_strip_bytes)
         return MemoryTable(
             terms=terms,
             tree=Term("tree", tree_bytes, in_file=may_spill and bytes_beside_tree < 0),
@@ -92,6 +102,7 @@ class Account:
             run_bytes=self.room.run_bytes,
             max_runs=min(bytes_beside_tree // FOUND_RUN_BYTES, runs_room_bytes // self.room.run_bytes),
             may_spill=may_spill,
+            strip_rows=strip_rows(strip_room_bytes, self.inputs.key_bytes) if may_spill else 0,
         )
 
     def _terms(self, spill: Spill) -> tuple[Term, ...]:
@@ -120,6 +131,8 @@ class Account:
     @property
     def spill(self) -> Spill:
         """The lowest level that fits. Values need half of the room to pass through their files."""
+        if self.room.spills_all:
+            return Spill.POINTS if self.may_spill else Spill.VALUES
         if self._peak_bytes(Spill.NOTHING) <= self.room.held_bytes:
             return Spill.NOTHING
         if self.may_spill and self._peak_bytes(Spill.VALUES) > self.room.held_bytes // 2:
@@ -130,6 +143,12 @@ class Account:
     def held_bytes(self) -> int:
         """The memory of the orders and of the sorted inputs."""
         return bytes_in_memory(self._terms(self.spill))
+
+    @property
+    def least_held_bytes(self) -> int:
+        """The memory that a call holds with all its inputs in files, and the shortest strips."""
+        shortest_bytes = strip_bytes(ROW_MULTIPLE, self.inputs.key_bytes, runs=0)
+        return bytes_in_memory(self._terms(Spill.POINTS)) + shortest_bytes
 
     @property
     def lacking_bytes(self) -> int:
@@ -203,13 +222,13 @@ class Account:
         threads = max(1, min(resources.threads, all_slices_bytes // PAGING_SLICE_BYTES))
         return replace(resources, threads=threads, slice_bytes=all_slices_bytes // threads)
 
-    def disk_bytes(self, output_bytes: Mapping[str, int], along_keys: Mapping[str, bool], *, durable: bool) -> int:
-        """Return about how much disk space a sorted call takes besides its outputs, which have these sizes."""
-        size_bytes = self.scratch_bytes(output_bytes, along_keys)
+    def disk_bytes(self, settings: Settings, outputs: Outputs, *, durable: bool) -> int:
+        """Return about how much disk space a sorted call takes besides its ``outputs``."""
+        size_bytes = self.scratch_bytes(settings, outputs, runs_per_leaf=AMPLE_RUNS)
         if self.spill == Spill.POINTS:  # the runs spill too, in half the size that a job stores
             size_bytes += self.stored_run_bytes // 2
         if durable:  # a job stores its findings, and restores the order in a copy of the outputs
-            size_bytes += self.stored_run_bytes + self._order_bytes + sum(output_bytes.values())
+            size_bytes += self.stored_run_bytes + self._order_bytes + sum(outputs.sizes.values())
         return size_bytes
 
     @property
@@ -217,24 +236,20 @@ class Account:
         """About the size of the runs in the folder of a job."""
         return STORED_RUN_BYTES * self._rows
 
-    def scratch_bytes(self, output_bytes: Mapping[str, int], along_keys: Mapping[str, bool]) -> int:
-        """Return the peak size of the scratch files, without the runs, if outputs of these sizes are restored."""
-        terms = self._terms(self.spill)
-        staying_bytes = bytes_in_files(terms) + (self._group_bytes if self.spill == Spill.POINTS else 0)
-        in_files = {term.name for term in terms if term.in_file}
-        spilled = [copy.source for copy in self.inputs.copies if copy.name in in_files]
+    def scratch_bytes(self, settings: Settings, outputs: Outputs, *, runs_per_leaf: int) -> int:
+        """Return the peak size of the scratch files without the runs, up to the restoring of the ``outputs``."""
+        table = self.table(settings)
+        staying_bytes = table.disk_bytes
+        spilled = [copy.source for copy in self.inputs.copies if table.in_file(copy.name)]
         rows = max((min(source.cell[1], source.shape[1]) * source.shape[2] for source in spilled), default=0)
         making_bytes = staying_bytes + PLACE_BYTES * rows
-        if self.spill == Spill.POINTS:
-            large_sides = [side for side in self.inputs.sides if not sorts_in_memory(side, self._spare_bytes)]
+        if table.spills_points:
+            large_sides = [side for side in self.inputs.sides if not sorts_in_memory(side, table.sorting_bytes)]
             making_bytes = self._order_bytes + max([making_bytes, *map(FileSorter.disk_bytes, large_sides)])
-        return max(making_bytes, staying_bytes + self._restoring_bytes(output_bytes, along_keys))
 
-    def _restoring_bytes(self, output_bytes: Mapping[str, int], along_keys: Mapping[str, bool]) -> int:
-        """Return the size of the file through which outputs return to the caller's order, one at a time."""
-        file_bytes = 0
-        for name, size_bytes in output_bytes.items():
-            if size_bytes > self._spare_bytes:
-                side = self.inputs.keys if along_keys[name] else self.inputs.queries
-                file_bytes = max(file_bytes, size_bytes + PLACE_BYTES * len(side.heads) * side.tokens)
-        return file_bytes
+        if table.may_spill and table.disk_bytes:
+            mask_bytes = strip_bytes(table.strip_rows, self.inputs.key_bytes)
+        else:
+            mask_bytes = table.run_bytes * max(0, min(runs_per_leaf * self._rows // settings.leaf, table.max_runs))
+        restoring_bytes = outputs.file_bytes(table.restoring_bytes(mask_bytes), self.room.resources)
+        return max(making_bytes, staying_bytes + restoring_bytes)

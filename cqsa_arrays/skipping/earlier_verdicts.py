@@ -31,7 +31,7 @@ from .inputs.reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read
 from .point_pass import PointPass
 from .search.boxes import Level, Tree, boxes_of
 from .search.near_masks import near_mask
-from .search.search_settings import Settings, was_sorted_by_segments
+from .search.search_settings import STORED, Settings, was_sorted_by_segments
 from .sort.clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .sort.sorted_copies import Copier
 from .sort.spatial_order import sort_in_space
@@ -53,6 +53,8 @@ def pass_for(first: FirstPass, stored: object) -> FirstPass:
         return first
     # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
     first = replace(first, by_segments=was_sorted_by_segments(stored), may_spill=first.may_spill and "strip" in stored)
+    if stored.get("method") == STORED and first.relevance.bits is not None:  # the search of top_k depends on the flag
+        first = replace(first, may_sort=False)  # so that it asks for no scratch space
     if "version" in stored:
         return first
     if isinstance(first.attention.mask, Condition) or first.visibility.has_weights or first.attention.score.formula:

@@ -16,3 +16,9 @@ class NoSkipping(Exception):
 
 class NoRoomToSkip(NoSkipping):
     """Skipping might pay, but the budget is too small for it."""
+
+    needed_bytes = 0  # the budget of the smallest plan, if that is what did not fit
+
+
+class NoRoomToRead(NoRoomToSkip):
+    """The budget is below the floor of about 6 MiB, or too small for the weights, so no first pass can even begin."""

@@ -17,7 +17,7 @@ from ..scoring.scores.score import Distance, DotProduct, Score
 from ..system.caches import lazy_attribute
 from ..system.units import format_bytes
 from ..system.workers import raise_if_dropped
-from .errors import NoRoomToSkip, NoSkipping
+from .errors import NoRoomToRead, NoSkipping
 from .inputs.reading import Head, Resources, Side
 from .inputs.value_ranges import Values
 from .inputs.visibility import Visibility, single_pairs
@@ -118,7 +118,10 @@ class FirstPass(ABC):
     spread_bits: np.ndarray | None = None
     by_segments: bool | None = None  # whether the job whose verdict it repeats has sorted its points by segments
     may_spill: bool = False  # whether the kernel can compute in strips, so that sorted points may lie in files
-    max_held_bytes: int | None = None  # limits the sorted inputs and the runs, if a plan has found no room beside them
+    interleaves_heads: bool = False  # whether the outputs go to a file in which the heads of a token lie together
+    # These two are set if a plan has found no room beside a verdict; see ``PointPass.leaner``.
+    spills_all: bool = False
+    max_held_bytes: int | None = None
     advance: Callable[[float], None] = lambda share: raise_if_dropped()  # see ``Resources``
 
     def check_shapes(self) -> None:
@@ -130,7 +133,7 @@ class FirstPass(ABC):
     def require_room(self) -> None:
         if not self.fits:
             reason = f"a first pass needs {format_bytes(int(self._needed_bytes - self.room_bytes))} more of the budget"
-            raise NoRoomToSkip(reason) if self.saves(0) else NoSkipping(reason)
+            raise NoRoomToRead(reason) if self.saves(0) else NoSkipping(reason)
 
     @property
     def _needed_bytes(self) -> float:
@@ -213,6 +216,10 @@ class FirstPass(ABC):
 
     def scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
         """Return a lower bound on the peak size of the files in ``scratch``, if it restores outputs of these sizes."""
+        return 0
+
+    def restoring_bytes(self, verdict: Verdict, output_bytes: Mapping[str, int]) -> int:
+        """Return the size of the file in ``scratch`` that a ``verdict`` still needs for outputs of these sizes."""
         return 0
 
     @abstractmethod

@@ -24,23 +24,27 @@ from ..scoring.expressions.tree import variables_of
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
 from ..system.caches import lazy_attribute
-from .accounting import COMPARED_ID_BYTES, HELD_SHARE, MIN_PLAN_BYTES, Room
+from .accounting import AMPLE_RUNS, COMPARED_ID_BYTES, HELD_SHARE, MIN_PLAN_BYTES, Room
 from .errors import NoRoomToSkip, NoSkipping
 from .first_pass import GPU_SPEEDS, RESERVED_SHARE, TOO_SMALL, FirstPass
 from .forecast import Forecast
+from .inputs.file_arrays import FileArray
 from .inputs.reading import MIN_SLICE_BYTES
 from .point_search import PointSearch, run_keys
 from .search.boxes import MAX_NODES
 from .search.head_search import PROBES
 from .search.key_runs import RUN_BYTES, TRANSPOSED_RUN_BYTES, run_count
 from .search.search_settings import Settings, first_leaf
-from .search.strips import is_strip_size
+from .search.strips import halved, is_strip_size
 from .segments.token_segments import ID_BYTES
+from .sort.restoring import Outputs
 from .sortability import ONE_CALL_FOR_EACH, Sortability
 from .verdict import FIRST_VERSION_WITH_VALUES, VERSION, Verdict
 
-# A budget is ample if it holds this many runs for each leaf.
-AMPLE_RUNS = 8
+# A series keeps its order if leaves of this many queries fit. Larger ones would cost more than a sort through files.
+MAX_SERIES_LEAF = 768
+# A leaf of a series has at most about this many runs.
+SERIES_RUNS = 2
 
 
 class PointPass(FirstPass):
@@ -55,6 +59,7 @@ class PointPass(FirstPass):
             scratch=self.scratch,
             may_spill=self.may_spill,
             run_bytes=TRANSPOSED_RUN_BYTES if self.keys_are_rows else RUN_BYTES,
+            spills_all=self.spills_all,
         )
         return Sortability(
             queries=self.queries,
@@ -137,25 +142,47 @@ class PointPass(FirstPass):
             sortability = sortability.with_k_as_q
         if not sortability.can_sort:
             return sortability.account.stored_run_bytes if durable else 0
-        return sortability.account.disk_bytes(output_bytes, self.outputs, durable=durable)
+        settings = self._settings(sortability, sorts=True)
+        return sortability.account.disk_bytes(settings, self._outputs(output_bytes), durable=durable)
 
     def scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
         shared = self._sortability.with_shared_points
-        size_bytes = shared.account.scratch_bytes(output_bytes, self.outputs) if shared.can_sort else 0
+        if not shared.can_sort:
+            return 0
+        settings = self._settings(shared, sorts=True)
+        size_bytes = shared.account.scratch_bytes(settings, self._outputs(output_bytes), runs_per_leaf=0)
         return size_bytes if size_bytes and self._will_sort else 0
+
+    def restoring_bytes(self, verdict: Verdict, output_bytes: Mapping[str, int]) -> int:
+        if verdict.order is None:
+            return 0
+        return self._outputs(output_bytes).file_bytes(verdict.order.spare_bytes, verdict.order.resources)
+
+    def _outputs(self, output_bytes: Mapping[str, int]) -> Outputs:
+        sides = {name: self.keys if self.outputs[name] else self.queries for name in output_bytes}
+        shapes = {name: side.points.shape[:3] for name, side in sides.items()}
+        return Outputs(output_bytes, shapes, self.interleaves_heads)
 
     def has_ample_room(self) -> bool:
         if not self.fits or isinstance(self._sortability.why_unsorted, NoRoomToSkip):
             return False
-        leaf = self._first_leaf(self._sortability, sorts=self._sortability.can_sort)
+        leaf = self._settings(self._sortability, sorts=self._sortability.can_sort).leaf
         leaves = len(self.queries.heads) * self.queries.tokens / leaf
         return self.has_room_for(AMPLE_RUNS * leaves) and not self._sortability.lacks_room_for_segments
 
+    @property
+    def least_held_bytes(self) -> int:
+        """The least memory that stays beside the plan, if the call is sure to compute in strips; else 0."""
+        shared = self._sortability.with_shared_points
+        if not self._will_sort:
+            return 0
+        table = shared.account.table(self._settings(shared, sorts=True))
+        return shared.account.least_held_bytes if table.may_spill and table.disk_bytes else 0
+
     def has_room_for(self, runs: float) -> bool:
         """Whether its first search has room for this many ``runs``."""
-        sorts = self._sortability.can_sort
-        leaf = self._first_leaf(self._sortability, sorts=sorts)
-        table = self._sortability.account.table(Settings(sorts, leaf, probes=False))
+        sortability = self._sortability
+        table = sortability.account.table(self._settings(sortability, sorts=sortability.can_sort))
         return table.may_spill or table.max_runs >= runs
 
     @property
@@ -175,18 +202,36 @@ class PointPass(FirstPass):
         sorts = self._will_sort
         if not sorts:
             replace(self, may_spill=False).require_room()  # the weights of the keys are then held in memory
-        settings = Settings(
-            sorts=sorts,
-            leaf=self._first_leaf(shared, sorts=sorts),
-            probes=sorts and self._can_afford_probes,
-            by_segments=sorts and shared.segments is not None,
-        )
-        return self._search(settings).new_verdict()
+        return self._search(self._settings(shared, sorts=sorts)).new_verdict()
 
     @lazy_attribute
     def _will_sort(self) -> bool:
         shared = self._sortability.with_shared_points
-        return shared.why_inputs_are_unsorted is None and not shared.gains_nothing_by_sorting
+        if shared.why_inputs_are_unsorted is not None or shared.gains_nothing_by_sorting:
+            return False
+        return not (self._stored_order_saves_files(shared) and shared.has_only_series)
+
+    def _stored_order_saves_files(self, sortability: Sortability) -> bool:
+        """Whether a sorted search would need scratch files, while that of a series in stored order would fit."""
+        rows = len(self.queries.heads) * self.queries.tokens
+        settings = self._settings(sortability, sorts=True)
+        table = sortability.account.table(settings)
+        needs_files = table.disk_bytes > 0 or table.max_runs < rows // settings.leaf
+        if not (table.may_spill and needs_files) or self.spills_all:
+            return False
+        if self.relevance.by_values and not self.keys.has_ordinary_values:  # only a sort can skip most NaN values
+            return False
+        in_stored_order = sortability.account.table(Settings(sorts=False, leaf=MAX_SERIES_LEAF, probes=False))
+        return replace(self, may_spill=False).fits and in_stored_order.max_runs >= SERIES_RUNS * rows / MAX_SERIES_LEAF
+
+    def _settings(self, sortability: Sortability, *, sorts: bool) -> Settings:
+        """Return the settings with which a new search begins."""
+        return Settings(
+            sorts=sorts,
+            leaf=self._first_leaf(sortability, sorts=sorts),
+            probes=sorts and self._can_afford_probes,
+            by_segments=sorts and sortability.segments is not None,
+        )
 
     def _first_leaf(self, sortability: Sortability, *, sorts: bool) -> int:
         """Return the number of queries in a leaf with which the search begins."""
@@ -225,6 +270,42 @@ class PointPass(FirstPass):
         goes_by_values = stored.get("version") in range(FIRST_VERSION_WITH_VALUES, VERSION + 1)
         first = self.with_values(self.values()) if goes_by_values else self
         return first._search(settings).repeated_verdict(strip_rows)
+
+    def leaner(self, verdict: Verdict, free_bytes: int, *, is_begun: bool) -> PointPass | None:
+        """Return a pass that holds less than ``verdict``, for which a plan has only ``free_bytes``, or None.
+
+        Sorted arrays are then ``moved`` to files. A search in stored order must be made again: sorted if possible, and
+        else with larger leaves. A job that ``is_begun`` must keep its search and its strips.
+        """
+        lean = replace(self, spills_all=True)
+        if verdict.findings is None:  # a job of version 1
+            return None
+        if verdict.order is None:
+            if is_begun or self.spills_all or not self.may_spill:
+                return None
+            if lean._will_sort:
+                return lean
+            return replace(lean, max_held_bytes=free_bytes // 2) if 0 < free_bytes < verdict.held_bytes else None
+        if is_begun:
+            return None if self.spills_all else lean
+        if not self._sortability.account.may_spill:
+            return None
+        if not self.spills_all:
+            return lean
+        return self if halved(verdict.strip_rows) else None
+
+    def moved(self, verdict: Verdict, *, is_begun: bool) -> Verdict:
+        """Return a sorted ``verdict`` with all its arrays in files. If they are already, its strips are halved."""
+        settings = Settings.from_record(verdict.to_dict())
+        assert settings is not None
+        assert verdict.order is not None
+        search = self._search(settings)
+        strip_rows = verdict.strip_rows
+        if not is_begun and isinstance(verdict.order.keys, FileArray):
+            strip_rows = halved(strip_rows) or strip_rows
+        elif not is_begun:
+            strip_rows = search.table.strip_rows
+        return search.moved_verdict(verdict, strip_rows)
 
     def _overhead(self, verdict: Verdict) -> float:
         assert verdict.findings is not None

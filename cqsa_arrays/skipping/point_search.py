@@ -13,10 +13,9 @@ from .first_pass import FirstPass, pair_flops
 from .inputs.reading import Side, identity
 from .point_verdict import PointVerdict
 from .search.findings_file import Findings
-from .search.key_runs import RunCollector, Runs, held_runs, run_count
+from .search.key_runs import RunCollector, Runs, held_runs, in_files, run_count
 from .search.near_keys import Arranged, NearKeySearch
 from .search.search_settings import MAX_LEAVES, Settings, max_leaf
-from .search.strips import strip_rows
 from .sort.memory_table import MemoryTable
 from .sort.sorted_copies import Copier
 from .sort.sorter import Arrangement, Arranger, slot_count
@@ -59,7 +58,7 @@ class PointSearch:
             doublings += 1
         raise NoRoomToSkip("the list of the near keys does not fit the budget")
 
-    def stored_verdict(self, findings_path: str, checksum: int, rows_of_strips: int) -> Verdict | None:
+    def stored_verdict(self, findings_path: str, checksum: int, strip_rows: int) -> Verdict | None:
         """Return the verdict of a job from its findings; None if their file is missing or damaged."""
         slots = slot_count(self.sortability.segments)
         sides = self.sortability.inputs.sides if self.settings.sorts else ()
@@ -68,13 +67,34 @@ class PointSearch:
         findings = Findings.read(findings_path, checksum, empty, self._collector_of_job(), heads)
         if findings is None:
             return None
-        return self._verdict(self._sorted_inputs(findings.arrangements), findings.runs, rows_of_strips)
+        return self._verdict(self._sorted_inputs(findings.arrangements), findings.runs, strip_rows)
 
-    def repeated_verdict(self, rows_of_strips: int) -> Verdict | None:
+    def repeated_verdict(self, strip_rows: int) -> Verdict | None:
         """Return the verdict of a job by searching again, with the leaves of that job."""
         arranged = self._in_search_order()
         runs = self._runs(arranged, self._collector_of_job())
-        return None if runs is None else self._verdict(arranged, runs, rows_of_strips)
+        return None if runs is None else self._verdict(arranged, runs, strip_rows)
+
+    def moved_verdict(self, verdict: Verdict, strip_rows: int) -> Verdict:
+        """Return the sorted ``verdict`` of another table, with its arrays where this one says, in these strips."""
+        assert verdict.order is not None
+        assert verdict.findings is not None
+        order = self._copier.moved(verdict.order)
+        orders = (order.keys,) if self.sortability.inputs.is_square else (order.queries, order.keys)
+        arrangements = tuple(
+            arrangement._replace(order=moved)
+            for arrangement, moved in zip(verdict.findings.arrangements, orders, strict=True)
+        )
+        runs = verdict.findings.runs
+        if self.table.may_spill:
+            runs = in_files(runs, self.table.scratch)
+        moved_verdict = self._verdict(Arranged(arrangements, order), runs, strip_rows)
+        assert moved_verdict is not None
+        return replace(moved_verdict, version=verdict.version)
+
+    @property
+    def _copier(self) -> Copier:
+        return Copier(self.sortability.inputs, self.table, self.first.resources)
 
     def _collector(self) -> RunCollector:
         return RunCollector(self.table.max_runs, may_spill=self.table.may_spill, scratch=self.table.scratch)
@@ -126,7 +146,7 @@ class PointSearch:
         if not arrangements:
             return Arranged((), None)
         orders = [arrangement.order for arrangement in arrangements]
-        order = Copier(self.sortability.inputs, self.table, self.first.resources).copy(orders, self.first.outputs)
+        order = self._copier.copy(orders, self.first.outputs)
         mask = self.sortability.mask
         if mask.has_windows:
             queries = self.first.queries
@@ -158,11 +178,9 @@ class PointSearch:
         """Return the rows of the strips in which these ``runs`` are computed; 0 if they become one mask."""
         has_spilled = self.table.disk_bytes > 0 or held_runs(runs) < run_count(runs)
         has_many_leaves = self.first.queries.tokens >= MAX_LEAVES * self.settings.leaf
-        if not self.table.may_spill or not (has_spilled or has_many_leaves):
-            return 0
-        return strip_rows(self.table.mask_room_bytes, self.sortability.inputs.key_bytes)
+        return self.table.strip_rows if has_spilled or has_many_leaves else 0
 
-    def _verdict(self, arranged: Arranged, runs: Sequence[Runs], rows_of_strips: int) -> Verdict | None:
+    def _verdict(self, arranged: Arranged, runs: Sequence[Runs], strip_rows: int) -> Verdict | None:
         """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used."""
         found = PointVerdict(
             inputs=self.sortability.inputs,
@@ -172,6 +190,6 @@ class PointSearch:
             resources=self.first.resources,
             arranged=arranged,
             runs=tuple(runs),
-            strip_rows=rows_of_strips,
+            strip_rows=strip_rows,
         )
         return found.verdict(self.first.attention.mask) if self.first.is_usable(found.live) else None

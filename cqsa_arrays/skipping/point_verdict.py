@@ -19,7 +19,7 @@ from .search.key_runs import FOUND_RUN_BYTES, Runs, held_runs, run_count
 from .search.near_keys import Arranged
 from .search.near_masks import ShownRows, near_mask, other_segments
 from .search.search_settings import Settings
-from .search.strips import HeadStrips, Strips
+from .search.strips import HeadStrips, Strips, strip_bytes
 from .segments.sortable_mask import SortableMask
 from .sort.memory_table import MemoryTable
 from .sort.restoring import Order
@@ -91,9 +91,10 @@ class PointVerdict:
         if order is None:  # in stored order, the caller's conditions still apply
             return replace(verdict, live=self.mask.visibility.within(live), held_bytes=mask_bytes)
 
-        spare_bytes = self.table.mask_room_bytes - mask_bytes
-        if self.table.spills_points:  # the heap keeps some of what the sort has used
-            spare_bytes //= 2
+        if isinstance(live, Strips):  # the disk space is checked before their runs are known
+            spare_bytes = self.table.restoring_bytes(strip_bytes(self.strip_rows, self.inputs.key_bytes))
+        else:
+            spare_bytes = self.table.restoring_bytes(mask_bytes)
         order = replace(order, spare_bytes=spare_bytes)
         conditions: list[Node] = []
         if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read

@@ -19,7 +19,7 @@ from .segments.finder import FINDING_BYTES, SegmentFinder
 from .segments.sortable_mask import SortableMask
 from .segments.token_segments import Segments
 from .sort.sort_inputs import MAX_TOKENS, SortInputs
-from .sort.stored_order import is_in_spatial_order
+from .sort.stored_order import is_in_spatial_order, is_series
 
 NO_ROOM_TO_SORT = "the coordinates do not fit the budget"
 ONE_CALL_FOR_EACH = "Make one call for each head and batch entry"
@@ -175,12 +175,25 @@ class Sortability:
     @property
     def gains_nothing_by_sorting(self) -> bool:
         """Whether the mask has segments that a search can follow in stored order, and that order is as good."""
-        if self.segments is None or self.compares_labels:
-            return False
-        if self.visibility.compared_ids is not None or len(self.visibility.intervals.layers) > MAX_LAYERS:
+        if self.segments is None or self.compares_labels or not self._mask_allows_stored_order:
             return False
         return all(
             is_in_spatial_order(side, head, self.segments, self.factors, self.room.resources)
             for side in self.inputs.sides
             for head in side.heads
         )
+
+    @property
+    def has_only_series(self) -> bool:
+        """Whether each head is a series, which a search can follow in stored order. This may read all points."""
+        if self.segments is not None or not self._mask_allows_stored_order:
+            return False
+        return all(
+            is_series(side, head, self.factors, self.room.resources)
+            for side in self.inputs.sides
+            for head in side.heads
+        )
+
+    @property
+    def _mask_allows_stored_order(self) -> bool:
+        return self.visibility.compared_ids is None and len(self.visibility.intervals.layers) <= MAX_LAYERS

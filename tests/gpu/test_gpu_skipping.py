@@ -9,7 +9,7 @@ from support.cases.gpu_cases import sized
 from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, radius_score, skipped, verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import point_search, window_pass
+from cqsa_arrays.skipping import accounting, window_pass
 from cqsa_arrays.skipping.accounting import Account, Spill
 from cqsa_arrays.skipping.search import search_settings
 
@@ -143,7 +143,7 @@ def test_a_kernel_matrix_with_radii_multiplies_on_the_gpu(gpu, verdicts, monkeyp
 def test_a_job_of_strips_continues_on_a_gpu_and_back(gpu, verdicts, monkeypatch, tmp_path):  # noqa: F811
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Account, "spill", property(lambda self: Spill.POINTS if self.may_spill else Spill.NOTHING))
-    monkeypatch.setattr(point_search, "strip_rows", lambda *_: 48)
+    monkeypatch.setattr(accounting, "strip_rows", lambda *_: 48)
     np.save("x.npy", X)
     briefly = cqsa.Options(durable=True, lanes=4, max_time=1e-9)
     with pytest.raises(cqsa.JobStopped):

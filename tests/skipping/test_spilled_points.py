@@ -305,31 +305,52 @@ def held_keys(monkeypatch):
     return counts
 
 
-def test_points_leave_the_memory_to_many_threads(caplog, tmp_path, held_keys):
+def test_many_threads_do_not_make_a_call_sort_twice(caplog, tmp_path, held_keys):
     x, v = np.random.default_rng(0).random((2, 300_000, 2), "float32")
     call = {"score": cqsa.gaussian(0.0005), "device": "cpu", "options": Options(threads=8)}
     expected = cqsa.attention(x, x, v, **call)
     with caplog.at_level("INFO", "cqsa_arrays"):
         result = cqsa.attention(x, x, v, **call, memory="20MiB", out=tmp_path / "out.h5")
     assert "skipping leaves" in caplog.text
-    assert held_keys == [0, 0, 0]  # the second call sorts twice
+    assert held_keys == [0, 0]
     np.testing.assert_allclose(result[...], expected, atol=1e-5)
 
 
-def test_a_call_frees_its_sorted_points_before_it_computes_all_pairs(tmp_path, monkeypatch, held_keys):
-    rng = np.random.default_rng(0)
-    x = rng.random((150_000, 2), "float32")
-    v = rng.random((150_000, 4), "float32")
+def test_a_call_frees_its_sorted_points_before_it_computes_all_pairs(verdicts, monkeypatch, held_keys):
+    def refuse(*_):
+        raise cqsa.BudgetError("no plan fits")
 
-    def interrupt(*_):
-        raise KeyboardInterrupt
+    monkeypatch.setattr(skipping, "with_verdict", refuse)
+    x = cloud("uniform", np.random.default_rng(0), 3000, 2)
+    cqsa.top_k(x, x, 2, score=cqsa.gaussian(0.01), device="cpu")
+    assert held_keys == [0, 0]
 
-    monkeypatch.setattr(skipping, "_with_all_pairs", interrupt)
-    call = {"score": cqsa.gaussian(0.001), "device": "cpu", "options": Options(threads=8)}
-    with pytest.raises(KeyboardInterrupt):
-        cqsa.attention(x, x, v, **call, memory="14MiB", out=tmp_path / "out.h5")
-    assert len(held_keys) > 1
-    assert held_keys[-1] == 0
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_verdict_without_room_for_a_plan_moves_to_files_and_shortens_its_strips(found, monkeypatch, seed):
+    inputs, arguments, _ = drawn_call(np.random.default_rng(seed))
+    monkeypatch.setattr(first_pass.FirstPass, "saves", lambda *_, **__: True)
+    monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 2)
+    monkeypatch.setattr("cqsa_arrays.calls.first_pass.SYMMETRIC_BREAK_EVEN", 2)
+    monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.gains_nothing_by_sorting", False)
+    expected = cqsa.attention(*inputs, **arguments)
+    with_verdict = skipping.with_verdict
+    accepted = []
+
+    def only_short_strips(job, verdict):
+        if not 0 < verdict.strip_rows < 400:
+            raise cqsa.BudgetError("no plan fits")
+        accepted.append(verdict)
+        return with_verdict(job, verdict)
+
+    monkeypatch.setattr(skipping, "with_verdict", only_short_strips)
+    np.testing.assert_allclose(cqsa.attention(*inputs, **arguments), expected, rtol=1e-4)
+    [moved] = accepted
+    assert len(found) == 2  # each call has searched once
+    assert moved.strip_rows == 384
+    assert all(isinstance(array, FileArray) for array in (*moved.order.arrays.values(), moved.order.queries))
+    assert stored(moved) == stored(found[0])
+    assert moved.points_checksum == found[0].points_checksum
 
 
 @pytest.mark.parametrize("memory", ["44MiB", "60MiB"])  # in the second, a new plan fits, but that of the job does not

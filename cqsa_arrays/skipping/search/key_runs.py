@@ -52,11 +52,12 @@ class RunCollector:
             count += batch.shape[1]
             if count > self.max_runs:
                 earlier = (held.popleft() for _ in range(len(held)))
-                return self._spill(chain(earlier, batches)) if self.may_spill else None
+                return self.spill(chain(earlier, batches)) if self.may_spill else None
         self.max_runs -= count
         return np.ascontiguousarray(np.hstack(held), np.int64)
 
-    def _spill(self, batches: Iterator[np.ndarray]) -> Runs:
+    def spill(self, batches: Iterator[np.ndarray]) -> Runs:
+        """Write the ``batches`` of the next head to the files, and return its runs."""
         first = self._spilled
         for batch in batches:
             for file, numbers in zip(self._files, batch, strict=True):
@@ -64,3 +65,9 @@ class RunCollector:
             self._spilled += batch.shape[1]
         shape = (self._spilled - first,)
         return [FileArray(file, first * _SPILLED.itemsize, shape, _SPILLED, cache_bytes=0) for file in self._files]
+
+
+def in_files(runs: Sequence[Runs], scratch: str | None) -> tuple[Runs, ...]:
+    """Return the ``runs`` of all heads, with those that are in memory moved to files in ``scratch``."""
+    collector = RunCollector(0, may_spill=True, scratch=scratch)
+    return tuple(collector.spill(iter([of_head])) if isinstance(of_head, np.ndarray) else of_head for of_head in runs)

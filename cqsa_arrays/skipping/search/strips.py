@@ -27,8 +27,11 @@ ROW_MULTIPLE = 48
 MAX_ROWS = 512 * ROW_MULTIPLE
 # A strip has at most this many runs. That is more than any ROW_MULTIPLE rows can have.
 MAX_RUNS = 8192
-# The memory of a strip's runs, of its mask, and of the arrays from which that is made.
-MASK_BYTES = 192 * MAX_RUNS
+# The memory of a run of a strip, with its part of the mask and of the arrays from which that is made.
+STRIP_RUN_BYTES = 192
+MASK_BYTES = STRIP_RUN_BYTES * MAX_RUNS
+# Even the mask of a short strip is given the memory of this many runs.
+MIN_RUNS = 1024
 # A strip reads this many keys at once for each of its rows. That is usually all that it needs.
 KEYS_PER_ROW = 4
 MAX_KEY_BYTES = 64 << 20
@@ -40,6 +43,17 @@ def strip_rows(room_bytes: int, key_bytes: int) -> int:
     """Return the most rows of a strip, if it has ``room_bytes``, and a key with its values takes ``key_bytes``."""
     rows = min((room_bytes - MASK_BYTES) // 2, MAX_KEY_BYTES) // (KEYS_PER_ROW * key_bytes)
     return min(max(rows // ROW_MULTIPLE, 1) * ROW_MULTIPLE, MAX_ROWS)
+
+
+def strip_bytes(rows: int, key_bytes: int, runs: int = MAX_RUNS) -> int:
+    """Return the memory in which a strip is computed, if it has at most these ``rows`` and ``runs``."""
+    counted_runs = min(max(runs, rows, MIN_RUNS), MAX_RUNS)
+    return STRIP_RUN_BYTES * counted_runs + KEYS_PER_ROW * rows * key_bytes
+
+
+def halved(rows: int) -> int:
+    """Return the rows of strips that are half as long; 0 if there are no shorter ones."""
+    return rows // ROW_MULTIPLE // 2 * ROW_MULTIPLE
 
 
 def is_strip_size(stored: object) -> bool:
@@ -103,6 +117,7 @@ class HeadStrips:
         borders = [0]
         first_runs = [0]  # for each strip, the first run of the leaf in which it begins
         pairs = [0]
+        self.most_runs = 0  # in any strip
         while borders[-1] < tokens:
             start = borders[-1]
             rows = runs[0][first_runs[-1] : first_runs[-1] + MAX_RUNS]
@@ -111,7 +126,9 @@ class HeadStrips:
                 stop = min(stop, int(rows[-1]) // ROW_MULTIPLE * ROW_MULTIPLE)
             assert stop > start
             strip = Range(start, stop)
-            pairs.append(self._rectangles(strip, first_runs[-1]).pairs(strip, hides_own=shown.hides_own))
+            rectangles = self._rectangles(strip, first_runs[-1])
+            pairs.append(rectangles.pairs(strip, hides_own=shown.hides_own))
+            self.most_runs = max(self.most_runs, int(rows.searchsorted(stop)), len(rectangles.starts))
             next_leaf = rows[rows.searchsorted(stop, "right") - 1]
             first_runs.append(first_runs[-1] + int(rows.searchsorted(next_leaf)))
             borders.append(stop)
@@ -239,7 +256,9 @@ class Strips(Mask):
     @property
     def size_bytes(self) -> int:
         """The memory of all strips' borders, and of the one that is computed."""
-        return sum(head.size_bytes for head in self._each_head()) + MASK_BYTES + self.max_keys * self.key_bytes
+        border_bytes = sum(head.size_bytes for head in self._each_head())
+        most_runs = max(head.most_runs for head in self._each_head())
+        return border_bytes + strip_bytes(self.max_rows, self.key_bytes, most_runs)
 
     def _each_head(self) -> Iterator[HeadStrips]:
         return (head for of_entry in self.heads for head in of_entry)

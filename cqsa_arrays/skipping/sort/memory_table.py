@@ -47,6 +47,7 @@ class MemoryTable:
     run_bytes: int  # what a run takes in a mask
     max_runs: int  # in memory
     may_spill: bool  # whether further runs go to files, so that the call computes in strips
+    strip_rows: int  # the most rows of these
 
     @property
     def held_bytes(self) -> int:
@@ -63,6 +64,11 @@ class MemoryTable:
     def spills_points(self) -> bool:
         """Whether even the points lie in files, with their orders."""
         return self.in_file(ORDERS)
+
+    def restoring_bytes(self, mask_bytes: int) -> int:
+        """Return the memory in which results return to the caller's order, beside a mask of this size."""
+        spare_bytes = self.mask_room_bytes - mask_bytes
+        return spare_bytes // 2 if self.spills_points else spare_bytes  # the heap keeps some of what the sort has used
 
     def order_store(self) -> Store:
         """Return a store for the order of the queries or of the keys."""

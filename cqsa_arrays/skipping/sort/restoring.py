@@ -18,7 +18,7 @@ from ...system.lazy_loading import LazyModule
 from ..inputs.file_arrays import Array
 from ..inputs.reading import Resources, each_block
 from ..inputs.scratch import ScratchFile
-from .permutation import PlacedRows, permuted
+from .permutation import PLACE_BYTES, PlacedRows, permuted
 
 if TYPE_CHECKING:
     import cupy
@@ -31,6 +31,32 @@ class Scores(NamedTuple):
 
     asked: Score
     in_order: Score
+
+
+class Outputs(NamedTuple):
+    """The ``sizes`` of the outputs to restore, in bytes, and their ``shapes`` (batch, heads, tokens).
+
+    Heads are restored one at a time, unless they ``are_interleaved`` in a file.
+    """
+
+    sizes: Mapping[str, int]
+    shapes: Mapping[str, tuple[int, ...]]
+    are_interleaved: bool
+
+    def file_bytes(self, spare_bytes: int, resources: Resources) -> int:
+        """Return the size of the scratch file that an ``Order`` with these ``spare_bytes`` needs to restore them."""
+        file_bytes = 0
+        for name, size_bytes in self.sizes.items():
+            batch, heads, tokens = self.shapes[name]
+            heads_at_once = heads if self.are_interleaved else 1
+            part_bytes = size_bytes * heads_at_once // (batch * heads)
+            if part_bytes > _room_bytes(spare_bytes, resources):
+                file_bytes = max(file_bytes, part_bytes + PLACE_BYTES * heads_at_once * tokens)
+        return file_bytes
+
+
+def _room_bytes(spare_bytes: int, resources: Resources) -> int:
+    return max(spare_bytes, resources.slice_bytes)
 
 
 @dataclass(frozen=True, eq=False)
@@ -132,7 +158,7 @@ class Order:
         """Permute ``tokens * heads`` vectors in place. All are read before the first is written."""
         block_tokens = max(1, self.resources.slice_bytes // (heads * max(8, vector_bytes)))
         blocks = map(read, each_block(Range(0, tokens), block_tokens))
-        room_bytes = max(self.spare_bytes, self.resources.slice_bytes)
+        room_bytes = _room_bytes(self.spare_bytes, self.resources)
         file = ScratchFile(self.scratch)
         for places, vectors in permuted(blocks, tokens * heads, vector_bytes, room_bytes, file):
             for some in self.resources.slices(len(places), vector_bytes):

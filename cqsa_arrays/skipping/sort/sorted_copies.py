@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, cast
 
@@ -13,13 +13,13 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...storage import Layout, TokenSource, describe_argument
 from ...storage.base.layout import Shape4
-from ...storage.sources.inputs import MASKS, Inputs
+from ...storage.sources.inputs import MASKS, PAIRS, Inputs
 from ...system.maps import allocate
 from ..bounds.token_tables import with_tokens
-from ..inputs.file_arrays import Array, FileArray, Vector, flat
+from ..inputs.file_arrays import Array, FileArray, Store, Vector, each_piece, flat
 from ..inputs.reading import COPY_SHARE, Head, Resources, each_block, key_head_of, read_heads, stored_together
 from ..inputs.scratch import ScratchFile, ScratchSource
-from .memory_table import WEIGHTS, MemoryTable
+from .memory_table import ORDERS, WEIGHTS, MemoryTable
 from .permutation import PlacedRows, permuted, scatter
 from .restoring import Order, Scores
 from .sort_inputs import Copy, SortInputs
@@ -48,20 +48,45 @@ class Copier:
         """Sort the inputs by the ``orders`` of the ``sides``. Raises StorageError if ``scratch`` has no room."""
         query_order, key_order = orders[0], orders[-1]
         places = [self._places(order) for order in orders]
-        sources: dict[str, TokenSource] = {}
         arrays: dict[str, Array] = {}
         for copy in self.inputs.copies:
             array = self._sorted_copy(copy, places[-1] if copy.like_keys else places[0])
             arrays |= dict.fromkeys(copy.names, array)
-            sources |= dict.fromkeys(copy.names, self._as_source(array, array.shape, copy.name))
-        for name, array in self._sorted_bias_and_mask(places[-1]).items():
-            batch, heads, keys, _ = array.shape
-            arrays[name] = array
-            sources[name] = self._as_source(array, (batch, heads, 1, keys), name)
+        arrays |= self._sorted_bias_and_mask(places[-1])
         scores = self._scores(query_order, key_order)
         return Order(
-            Inputs(**sources), arrays, query_order, key_order, outputs, self.resources, self.table.scratch, scores
+            self._as_inputs(arrays), arrays, query_order, key_order, outputs, self.resources, self.table.scratch, scores
         )
+
+    def moved(self, order: Order) -> Order:
+        """Return an ``order`` of another table, with those of its arrays in files that this table puts there."""
+        arrays = {name: self._moved(array, WEIGHTS) for name, array in order.arrays.items() if name in PAIRS}
+        for copy in self.inputs.copies:
+            arrays |= dict.fromkeys(copy.names, self._moved(order.arrays[copy.names[0]], copy.name))
+        keys = self._moved(order.keys, ORDERS)
+        queries = keys if self.inputs.is_square else self._moved(order.queries, ORDERS)
+        return replace(order, inputs=self._as_inputs(arrays), arrays=arrays, queries=queries, keys=keys)
+
+    def _moved(self, array: Array, term: str) -> Array:
+        if isinstance(array, FileArray) or not self.table.in_file(term):
+            return array
+        in_file = Store(self.table.scratch, cache_bytes=0).array(array.shape, array.dtype)
+        elements = flat(array)
+        for piece in each_piece(elements):
+            flat(in_file)[piece] = elements[piece]
+            self.resources.advance(0)
+        return in_file
+
+    def _as_inputs(self, arrays: Mapping[str, Array]) -> Inputs:
+        sources: dict[str, TokenSource] = {}
+        for copy in self.inputs.copies:
+            array = arrays[copy.names[0]]
+            sources |= dict.fromkeys(copy.names, _as_source(array, array.shape, copy.name, ScratchSource))
+        for name, array in arrays.items():
+            if name in PAIRS:
+                batch, heads, keys, _ = array.shape
+                sources[name] = _as_source(array, (batch, heads, 1, keys), name, _WeightsInFile)
+        return Inputs(**sources)
 
     def _scores(self, query_order: Array, key_order: Array) -> Scores | None:
         """Return the score in both orders, if it has tables of the tokens. All heads then share one order."""
@@ -162,12 +187,19 @@ class Copier:
         file.resize(math.prod(shape) * dtype.itemsize)
         return FileArray(file, 0, shape, dtype, self.table.key_cache_bytes)
 
-    @staticmethod
-    def _as_source(array: Array, shape: tuple[int, ...], name: str) -> TokenSource:
-        label = f"{name}, sorted in space"
-        if isinstance(array, FileArray):
-            return ScratchSource(array.file, cast(Shape4, shape), array.dtype, label)
-        return describe_argument(array.reshape(shape), label).tokens(Layout("bhnd"))
+
+class _WeightsInFile(ScratchSource):
+    """A bias or booleans, as one row of all keys. Strips read pieces of it straight into their buffers."""
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        return 0
+
+
+def _as_source(array: Array, shape: tuple[int, ...], name: str, file_source: type[ScratchSource]) -> TokenSource:
+    label = f"{name}, sorted in space"
+    if isinstance(array, FileArray):
+        return file_source(array.file, cast(Shape4, shape), array.dtype, label)
+    return describe_argument(array.reshape(shape), label).tokens(Layout("bhnd"))
 
 
 def _inverse(order: np.ndarray, resources: Resources, batch: int, heads: Range) -> Sequence[Array]:

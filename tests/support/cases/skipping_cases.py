@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import first_pass, forecast, point_search, window_pass
+from cqsa_arrays.skipping import accounting, first_pass, forecast, point_search, window_pass
 from cqsa_arrays.skipping.accounting import Account, Spill
 from cqsa_arrays.skipping.search import near_keys
 from cqsa_arrays.skipping.segments import token_segments
@@ -100,7 +100,7 @@ def spill(patch, spare_bytes, strip_rows):
     patch.setattr(Account, "spill", property(lambda self: Spill.POINTS if self.may_spill else Spill.VALUES))
     patch.setattr(Account, "_spare_bytes", spare_bytes)
     patch.setattr(Account, "table", table)
-    patch.setattr(point_search, "strip_rows", lambda *_: strip_rows)
+    patch.setattr(accounting, "strip_rows", lambda *_: strip_rows)
 
 
 def skipped(verdicts, method, passes=1, share=0.6):
