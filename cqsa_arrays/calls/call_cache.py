@@ -37,6 +37,7 @@ from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
 from .large_integers import has_large_integers
 from .masks import is_column, refuse_missing_batch, resolve_mask
+from .rasters import as_searched
 from .request import Pass, Request, Scoring
 from .scores import checked_bias, has_large_bias
 from .skipping import possible_first_pass
@@ -236,7 +237,7 @@ def cached_check[T](check: Callable[..., T], request: Request, *flags: bool) -> 
 
 def may_depend_on_elements(first: Pass) -> bool:
     """Whether other elements of the same shapes might let the call skip pairs, and so have another plan."""
-    return bool(first.request.options.skip) and possible_first_pass(first) is not None
+    return bool(first.request.options.skip) and possible_first_pass(as_searched(first)) is not None
 
 
 def remember(

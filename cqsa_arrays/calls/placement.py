@@ -29,6 +29,7 @@ from .destinations import describe_result
 from .first_pass import first_pass_of, is_large
 from .out_arrays import dtype_of, given_arrays
 from .plans import plan_for
+from .rasters import as_searched
 from .request import Pass, Request, unfinished_job
 
 # If "auto" compares the plans of both devices, it takes a GPU that is estimated to be this many times as fast.
@@ -95,6 +96,7 @@ def device_for(request: Request, first: Pass) -> Placement:
 
 def _only_cpu_skips(first: Pass) -> bool:
     """Whether a GPU lacks the host memory to skip well, while the CPU can sort through files and is then faster."""
+    first = as_searched(first)
     gpu = devices.resolve_device("auto", None)
     decides_for_others = first.request.state.is_earlier_pass  # whose later passes use no files
     if gpu is None or decides_for_others or not (first.request.options.skip and is_large(replace(first, gpus=(gpu,)))):

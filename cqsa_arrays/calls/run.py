@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from ..durable import Ended, Share, Stop
 from ..durable.records.call_record import is_unfinished
@@ -19,6 +19,7 @@ from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run
 from ..engine.missing_rows import missing_queries
 from ..engine.nan_sink import NanNote, finish_arrays, watched_sink
 from ..planner import Plan
+from ..skipping.inputs.scratch import closing_files_on_error
 from ..storage import ArraySink, OutputFile, Sink, check_target, dataset_in, describe_argument
 from ..storage.arguments.changes import ChangeWatch, releasing_idle_files
 from ..storage.base.kept_files import keeps_files
@@ -56,6 +57,7 @@ from .output_dimensions import file_outputs
 from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, copy_lazy_grids, prepared, wait_for_inputs
+from .rasters import as_searched, has_stacked_plan, stacked_sink, with_stacked_heads
 from .request import Job, Pass, Request
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
@@ -83,7 +85,7 @@ def run_call(request: Request) -> dict[str, Any]:
 @contextmanager
 def _checked_call(request: Request) -> Iterator[tuple[list[Pass], ExitStack]]:
     """Yield the checked passes of a call, and the stack that closes their inputs. Plans count what a run keeps."""
-    with watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
+    with closing_files_on_error(), watching_recomputation(request.memory), ExitStack() as ending, ExitStack() as opened:
         passes = check_call(request, opened)
         ending.callback(release_long_tables, passes[0])
         check_likely_mistakes(request, passes)
@@ -193,7 +195,7 @@ def _try_whole(request: Request, passes: list[Pass], description: CallDescriptio
     """Run a call whose arrays are in memory and fit the budget, and cache it. Return None for any other."""
     if has_patches(passes[0].inputs):  # they are many times as large as their array, so they are made in blocks
         return None
-    if may_need_warning(passes[0]) or seems_to_skip(passes[0], possible_first_pass(passes[0])):
+    if may_need_warning(passes[0]) or seems_to_skip(passes[0], possible_first_pass(as_searched(passes[0]))):
         return None
     planned = plan_whole(passes)
     if planned is None:
@@ -246,7 +248,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
     with _checked_call(request) as (passes, opened):
         jobs = plan_passes(request, passes, opened)
-        return tuple(plan_with_skipping_note(job) for job in jobs)
+        return tuple(plan_with_skipping_note(as_searched(job)) for job in jobs)
 
 
 @warns_of_lost_threads
@@ -431,7 +433,7 @@ def _compute_targets(job: Job, watch: ChangeWatch, note: NanNote | None) -> tupl
     scratch = job.plan.budget.scratch
     is_sorted = job.plan.problem.order is not None  # rows are then put back into the caller's order in a file
     with ExitStack() as stack:
-        if is_sorted or must_wait_for_inputs(targets, job.inputs):
+        if is_sorted or has_stacked_plan(job) or must_wait_for_inputs(targets, job.inputs):
             path = os.path.join(_scratch_folder(job, stack), "out.h5")
             as_rows = [replace(output, grid=None) for output in job.outputs]
             with OutputFile.create(path, as_rows, attributes={}, sync=False) as file:
@@ -462,6 +464,10 @@ def _compute_arrays(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRe
 
 def execute(job: Job, sink: Sink, accumulator: Any = None, note: NanNote | None = None) -> RunReport:
     """Run the plan of ``job``, which is ready, and write its outputs to ``sink`` in the caller's order."""
+    if has_stacked_plan(job):
+        job = with_stacked_heads(job)
+        sink = stacked_sink(sink, job.inputs.q.shape[1])
+        accumulator = None if accumulator is None else cast(ArraySink, sink).first
     problem = job.plan.problem
     wait_for_inputs(job)
     results = OutputResults.of_plan(job.plan, watched_sink(sink, problem, job.inputs, note), accumulator)

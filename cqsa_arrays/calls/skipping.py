@@ -45,8 +45,9 @@ from .netcdf_caches import fit_netcdf_caches
 from .origins import output_tables
 from .plans import adopted_plan
 from .prepare import plan_problem, wait_for_inputs
+from .rasters import as_searched
 from .request import Job, Pass, is_new, unfinished_job
-from .skipping_warning import budget_remedy, warn_of_large_leaves, warn_of_most_pairs
+from .skipping_warning import budget_remedy, warn_of_large_leaves, warn_of_most_pairs, warn_of_short_heads
 
 logger = logging.getLogger("cqsa_arrays")
 # A call that skips may still get a warning, if it computes more than this share of its pairs.
@@ -104,7 +105,8 @@ def plan_with_skipping_note(job: Job) -> Plan:
 @contextmanager
 def skipping(job: Job, check: Check = never_stop) -> Iterator[Job]:
     """Yield the job without the pairs that cannot matter, if that pays. An unfinished job continues as it began."""
-    if not (falls_with_distance(job.attention) and (job.request.options.durable or is_large(job))):
+    warn_of_short_heads(job)
+    if not (falls_with_distance(job.attention) and (job.request.options.durable or is_large(as_searched(job)))):
         yield job
         return
     record = _unfinished_record(job)
@@ -119,17 +121,17 @@ def skipping(job: Job, check: Check = never_stop) -> Iterator[Job]:
         bar.advance(share)
 
     job = replace(job, advance=advance)
-    decided = job
+    decided = as_searched(job)
     try:
         with closing_files_on_error():
-            if record is None and is_large(job) and not _output_exists(job):
-                decided = _run_first_pass(job, bar)
+            if record is None and is_large(decided) and not _output_exists(job):
+                decided = _run_first_pass(decided, bar)
                 record = _unfinished_record(job)  # another process may have begun the job meanwhile
             if record is not None and not (_agrees(decided, record) or begins_afresh(_folder(job), record)):
-                decided = job  # frees the sorted inputs
-                decided = _as_recorded(job, record)
+                decided = as_searched(job, record)  # frees the sorted inputs
+                decided = _as_recorded(decided, record)
             bar.close()
-            yield decided
+            yield replace(decided, inputs=job.inputs)
     finally:
         bar.close()
         if job.attention.bias is None:

@@ -6,6 +6,7 @@ import logging
 import math
 from dataclasses import replace
 
+from ..planner.problem import visible_pairs
 from ..scoring.masking.condition import intervals_of
 from ..scoring.ranges import Range
 from ..skipping.accounting import HELD_SHARE
@@ -13,9 +14,11 @@ from ..skipping.errors import NoRoomToRead, NoRoomToSkip, NoSkipping
 from ..skipping.first_pass import FirstPass, falls_with_distance, pair_flops
 from ..skipping.obstacles import lacking_bytes, obstacles_of
 from ..skipping.verdict import Verdict
-from ..system.units import format_seconds
+from ..system.units import counted, format_seconds
 from ..system.wording import Choice
 from .first_pass import first_pass_at_best, first_pass_of, is_large
+from .prepare import wait_for_inputs
+from .rasters import as_searched, has_short_heads, why_not_stacked, with_stacked_heads
 from .request import Job, LongCall, Pass
 
 logger = logging.getLogger("cqsa_arrays")
@@ -26,10 +29,15 @@ COARSE_DOUBLINGS = 2  # so do calls whose leaves have doubled less often
 BELOW_FLOOR_S = 1.0
 # No plan for the CPU expects fewer operations than this in a second, even with a costly formula.
 MIN_FLOPS_PER_S = 1e10
+# Short heads that cannot be stacked get a warning from this many operations on, about a second of one core.
+SHORT_HEADS_FLOPS = 3e10
 
 
 def may_need_warning(first: Pass) -> bool:
     """Whether a call that begins with this pass may be so long that it needs plans, which estimate its time."""
+    if _may_lose_by_short_heads(first):
+        return True
+    first = as_searched(first)
     attention = first.attention
     if first.gpus or not (falls_with_distance(attention) and first.request.options.skip and is_large(first)):
         return False
@@ -79,6 +87,35 @@ def warn_of_large_leaves(job: Job, first: FirstPass, verdict: Verdict) -> None:
     call.has_warned = True
     text = "this call takes about %s, because the budget is too small for a precise search of the near keys. %s"
     logger.warning(text, format_seconds(job.plan.expected_s), budget_remedy(job, first, verdict))
+
+
+def _may_lose_by_short_heads(checked: Pass) -> bool:
+    """Whether a long call has short heads that cannot be stacked, and would have a first pass if they could."""
+    if not (checked.request.options.skip and has_short_heads(checked) and why_not_stacked(checked)):
+        return False
+    pairs = visible_pairs(checked.attention.mask, *checked.inputs.lengths.values())
+    flops = pairs * pair_flops(checked.attention.score, checked.inputs.q.shape[3], 0)
+    return flops > SHORT_HEADS_FLOPS and is_large(with_stacked_heads(checked))
+
+
+def warn_of_short_heads(job: Job) -> None:
+    """Warn if the kernel of a new ``job`` is narrow, but its queries are many short heads that cannot be stacked."""
+    call = job.request.state.long_call or LongCall()
+    if call.has_warned or job.request.dry_run or job.request.resumes or not _may_lose_by_short_heads(job):
+        return
+    wait_for_inputs(job)
+    try:
+        if not first_pass_at_best(job).with_equal_values.seems_sparse():
+            return
+    except NoSkipping:
+        return
+    call.has_warned = True
+    _, heads, queries, dim = job.inputs.q.shape
+    logger.warning(
+        "q is read as %d heads of %s, which cannot skip distant keys together because %s. If they are one set of"
+        " points, such as a raster, the call is much faster with q reshaped to %s",
+        heads, counted(queries, "point"), why_not_stacked(job), (heads * queries, dim),
+    )  # fmt: skip
 
 
 def _causes(job: Job, reason: NoSkipping) -> str:

@@ -40,7 +40,7 @@ from .records.record_file import damaged, exists_now, link_once, write_record, w
 from .records.state_files import require_space
 from .records.table_files import store_tables
 from .records.versions import record_move_to_gpu, record_version
-from .setup import Setup
+from .setup import STACKED, Setup
 from .workers.claims import Worker
 from .workers.retries import Retries
 from .workers.stop import Stop
@@ -417,7 +417,7 @@ def _check_same_inputs(setup: Setup, job: JobRecord) -> None:
 
 
 def _without_skipping(problem: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in problem.items() if name != "skipping"}
+    return {name: value for name, value in problem.items() if name not in ("skipping", STACKED)}
 
 
 def _without_fingerprint(problem: dict[str, Any]) -> dict[str, Any]:

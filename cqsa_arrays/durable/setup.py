@@ -14,12 +14,16 @@ from ..storage import Layout, Output, OutputFile, check_target
 from ..storage.base.dtypes import dtype_name
 from ..storage.integrity.coordinate_hash import coordinate_hash
 from ..storage.metadata.coordinate_variable import Variable
+from ..storage.sources.stacked_heads import unstacked
 from ..system.binary_tables import BinaryTable
 from ..system.errors import DeviceMemoryError
 from .provenance.watch import InputWatch
 from .records.call_record import PassesRecord
 from .records.folder import JobFolder
 from .records.job_record import JobRecord
+
+# The entry of ``Setup.problem`` that says that the job computes stacked heads.
+STACKED = "stacked_heads"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +32,8 @@ class OutputSpec:
 
     ``layout`` is that of the call. ``inputs`` are the paths of the input files, which must not be overwritten.
     ``find_coordinates`` opens these files, so it is called only to begin the job, and for a full check. ``tables``
-    are those that the attributes and the job's record name.
+    are those that the attributes and the job's record name. If the plan stacks the heads of the queries, it writes the
+    outputs as arrays of ``stacked_heads`` heads.
     """
 
     outputs: tuple[Output, ...]
@@ -37,6 +42,7 @@ class OutputSpec:
     inputs: tuple[str, ...]
     find_coordinates: Callable[[], Sequence[Variable]] = tuple
     tables: tuple[BinaryTable, ...] = ()
+    stacked_heads: int | None = None
 
     @property
     def table_bytes(self) -> int:
@@ -45,7 +51,8 @@ class OutputSpec:
 
     def reopen(self, out: str, mark: str, part: str, *, write: bool = True) -> OutputFile:
         """Open ``part``, the unfinished output of the job with this ``mark``. Raises StorageError for another file."""
-        return OutputFile.reopen(out, self.outputs, marks={"job": mark}, part=part, write=write)
+        file = OutputFile.reopen(out, self.outputs, marks={"job": mark}, part=part, write=write)
+        return file if self.stacked_heads is None else file.with_heads(self.stacked_heads)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +84,8 @@ class Setup:
 
     Attributes
     ----------
+    inputs
+        The caller's inputs, with stacked heads if the plan has them.
     watch
         Checks the inputs for changes.
     plan
@@ -148,7 +157,8 @@ class Setup:
         """The properties that must be the same to resume a job, by name."""
         problem = self.plan.problem
         # The caller's inputs count, not those of the plan: sorting replaces the arrays of the mask and the bias.
-        inputs = {name: source for name, source in self.inputs.named.items() if problem.reduction.axis_of(name)}
+        named = self.inputs.named
+        inputs = {name: unstacked(source) for name, source in named.items() if problem.reduction.axis_of(name)}
         return {
             **{name: [list(source.shape), dtype_name(source.dtype)] for name, source in inputs.items()},
             "dtype": problem.result.dtype,
@@ -156,6 +166,7 @@ class Setup:
             "mask": self.request["mask"],  # it may be long, so it is converted only once
             "layout": self.output.layout.name,
             **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
+            **({STACKED: self.output.stacked_heads} if self.output.stacked_heads else {}),
         }
 
     def with_default_hashes(self) -> Setup:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..calls.prepare import prepared
+from ..calls.rasters import computed_inputs
 from ..calls.request import Request
 from ..calls.skipping import skipping
 from ..durable import Place, SavedLane
@@ -230,7 +231,7 @@ def _reference_at(sampler: LaneSampler, place: Place, rows: np.ndarray, progress
 def _inputs_of(sampler: LaneSampler) -> Inputs:
     """Return the inputs in the order in which the job counts rows and keys. That is sorted if it has sorted points."""
     order = sampler.job.plan.problem.order
-    return exact_sources(order.inputs if order else sampler.job.inputs)
+    return exact_sources(order.inputs if order else computed_inputs(sampler.job))
 
 
 def _may_have_used_gpu(sampler: LaneSampler) -> bool:

@@ -12,11 +12,13 @@ import numpy as np
 
 from ..calls.passes import planned_passes, reductions_of
 from ..calls.prepare import prepared
+from ..calls.rasters import has_stacked_plan
 from ..calls.request import Request
 from ..calls.skipping import skipping
 from ..durable import JobFolder, SavedLane, stored_request
 from ..durable.records.call_record import unfinished_passes
 from ..engine import Inputs
+from ..scoring.ranges import Range
 from ..skipping.inputs.file_arrays import Array
 from ..storage import TokenSource, dataset_in
 from ..storage.base.output_names import PASSES_SUFFIX
@@ -124,20 +126,27 @@ def _patches_of_lane(sampler: LaneSampler, total_rows: int, choose: PlaceChoice,
     for place, rows in choose(lane, finished, total_rows // max(1, total_places)):
         for field, values in zip(problem.result.outputs, sampler.finished_rows(lane, place, rows), strict=True):
             patch = Patch(place.group.batch, place.group.query_heads, rows, values)
-            if problem.order:
-                order = problem.order.of_output(field.name)
-                patches += [(field.name, of_head) for of_head in _in_caller_order(patch, order)]
+            if problem.order or has_stacked_plan(sampler.job):
+                order = problem.order.of_output(field.name) if problem.order else None
+                of_heads = _in_caller_order(patch, order, problem.query_tokens, sampler.job.rows.shape[2])
+                patches += [(field.name, of_head) for of_head in of_heads]
             else:
                 patches.append((field.name, patch))
     return patches
 
 
-def _in_caller_order(patch: Patch, order: Array) -> Iterator[Patch]:
-    """Split a patch of rows that are sorted in space into a patch for each head, with the caller's row numbers."""
+def _in_caller_order(patch: Patch, order: Array | None, tokens: int, caller_tokens: int) -> Iterator[Patch]:
+    """Split a patch of sorted or stacked rows into a patch for each of the caller's heads, with its row numbers.
+
+    A head has this many ``tokens`` in the plan, and ``caller_tokens`` in the output.
+    """
     for (b, batch), (h, head) in product(enumerate(patch.batch.split(1)), enumerate(patch.heads.split(1))):
-        rows = order[batch.start, head.start].take(patch.rows)
-        ascending = rows.argsort()
-        yield Patch(batch, head, rows[ascending], patch.values[b : b + 1, h : h + 1, ascending])
+        unsorted = patch.rows if order is None else order[batch.start, head.start].take(patch.rows)
+        ascending = unsorted.argsort()
+        heads, rows = np.divmod(unsorted.astype(np.int64) + head.start * tokens, caller_tokens)
+        for number in np.unique(heads).tolist():
+            chosen = ascending[heads[ascending] == number]
+            yield Patch(batch, Range(number, number + 1), rows[chosen], patch.values[b : b + 1, h : h + 1, chosen])
 
 
 def _is_patched(shape: tuple[int, ...], patches: list[Patch], rows: np.ndarray) -> np.ndarray:

@@ -49,6 +49,7 @@ from ..output_coordinates import file_coordinates
 from ..output_dimensions import file_outputs
 from ..plans import adopted_plan, smaller_plan
 from ..prepare import copy_lazy_grids, wait_for_inputs
+from ..rasters import computed_inputs, has_stacked_plan
 from ..request import Job, Request, unfinished_call
 from ..skipping import skipping
 
@@ -171,7 +172,8 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     outputs = file_outputs(job)
     inputs = tuple(input_paths(job.inputs))
     find_coordinates = cache(partial(file_coordinates, job, outputs))
-    return OutputSpec(outputs, layout, attributes, inputs, find_coordinates, output_tables(job))
+    stacked_heads = job.inputs.k.shape[1] if has_stacked_plan(job) else None
+    return OutputSpec(outputs, layout, attributes, inputs, find_coordinates, output_tables(job), stacked_heads)
 
 
 def watch_of(job: Job, inputs: Inputs, given: Mapping[str, Any], share: Share, stop: Stop) -> InputWatch:
@@ -225,7 +227,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None, share: Shar
 
     return Setup(
         out=os.fspath(request.out),
-        inputs=job.inputs,
+        inputs=computed_inputs(job),
         watch=watch,
         plan=job.plan,
         output=output_spec(job, attributes),

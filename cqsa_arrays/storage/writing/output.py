@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, Self
 
 import numpy as np
@@ -23,6 +23,7 @@ from ..base.output_names import PART_SUFFIX
 from ..base.rawfile import RawFile
 from ..base.rows import JOINED_BYTES, Rows, paged_pieces
 from ..metadata.coordinate_variable import Variable
+from ..sources.stacked_heads import stacked_shape
 from ..sources.stored_array import Output
 from . import zarr_output
 from .creation import contiguous_offsets, create_contiguous, extension_of, require_room, stored_bytes
@@ -82,8 +83,7 @@ class OutputFile:
         self.file.flushes_early = True
         self.offsets = offsets
         self._rows = {output.name: output.rows(offset) for output, offset in zip(outputs, offsets, strict=True)}
-        # The rows of the outputs that are computed, not copied.
-        self.data_sets = tuple(self._rows[output.name] for output in outputs if output.source is None)
+        self._computed_names = [output.name for output in outputs if output.source is None]
         self._writer: Writer = self.file
         self._coordinates: Sequence[Variable] = ()  # those that ``finish`` has to write to a Zarr store
 
@@ -163,6 +163,19 @@ class OutputFile:
         clone = copy(self)
         clone._writer = writer
         return clone
+
+    def with_heads(self, heads: int) -> Self:
+        """The same file, with the computed outputs reshaped in C order to this many ``heads``."""
+        clone = copy(self)
+        clone._rows = dict(self._rows)
+        for name in self._computed_names:
+            clone._rows[name] = replace(self._rows[name], shape=stacked_shape(self._rows[name].shape, heads))
+        return clone
+
+    @property
+    def data_sets(self) -> tuple[Rows, ...]:
+        """The rows of the outputs that are computed, not copied."""
+        return tuple(self._rows[name] for name in self._computed_names)
 
     @property
     def place(self) -> Range:
