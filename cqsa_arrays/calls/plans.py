@@ -19,6 +19,7 @@ from ..planner.paging import choose_on
 from ..planner.protocols import Compiled
 from ..planner.spare import with_spare_memory
 from ..planner.symmetry import SYMMETRIC, is_symmetric
+from ..planner.threads import with_long_tiles
 from ..scoring.scores.score import Distance
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
@@ -73,6 +74,9 @@ def _plan_as_posed(
     leaves_choice_open = options.cover == "auto" and chunks is None and lanes == 1 and not begun
     is_tunable = problem.skipping is None and not Compiled.of(problem.reduction).uses_numba
     plan, machine = _with_threads(plan_on, problem, options, gpu, lanes)
+    if gpu is None:
+        plan = with_long_tiles(plan, plan_on, machine)
+        machine = replace(machine, threads=plan.chosen.residency.threads)
     tuned_choices = tuned(problem, budget, machine, gpu) if leaves_choice_open and is_tunable else None
     if tuned_choices:
         plan = adopt_plan(problem, budget, machine, plan.device, tuned_choices, "the fastest that cqsa tune has tried")

@@ -17,6 +17,8 @@ from .plan import Plan
 MAX_THREAD_SHARE = 0.5
 # Estimates are too coarse to give up threads for a smaller gain.
 MIN_SPEEDUP = 1.1
+# A tile of near points has a fixed cost that estimates leave out. It is small if the tile's states take this much.
+MIN_NEAR_TILE_BYTES = 32 << 10
 
 
 def fit_threads(plan_on: Callable[[Machine], Plan], machine: Machine, lanes: int = 1) -> Plan:
@@ -52,6 +54,31 @@ def fit_threads(plan_on: Callable[[Machine], Plan], machine: Machine, lanes: int
     plans = [plan for plan in plans if lanes_of(plan.problem, plan.chosen, lanes) >= min_lanes]
     fastest_s = min(plan.chosen.estimated_s for plan in plans)
     return next(plan for plan in plans if plan.chosen.estimated_s <= MIN_SPEEDUP * fastest_s)
+
+
+def with_long_tiles(plan: Plan, plan_on: Callable[[Machine], Plan], machine: Machine) -> Plan:
+    """Return the ``plan`` of a CPU with fewer threads, if they leave room only for short tiles of near points.
+
+    Both plans must give the same bits: each row sees all keys in one step, and no sum goes across the rows.
+    """
+    verdict = plan.problem.skipping
+    if verdict is None or verdict.findings is None or verdict.strip_rows or not _has_short_tiles(plan):
+        return plan
+    if plan.chosen.key_parts > 1 or plan.problem.result.column_outputs:
+        return plan
+    threads = plan.chosen.residency.threads
+    while threads > 1:
+        threads = threads * 7 // 8
+        with_fewer = plan_on(replace(machine, threads=threads))
+        if with_fewer.chosen.key_parts == 1 and not _has_short_tiles(with_fewer):
+            return with_fewer
+    return plan
+
+
+def _has_short_tiles(plan: Plan) -> bool:
+    sizes = plan.chosen.residency
+    tile_bytes = sizes.query_heads * sizes.query_chunk * plan.problem.state.row_bytes
+    return plan.chosen.query_parts > 1 and tile_bytes < MIN_NEAR_TILE_BYTES
 
 
 def _thread_bytes(plan: Plan) -> int:

@@ -42,6 +42,8 @@ PAGING_SLICE_BYTES = 512 << 10
 # with all inputs in files. It takes them from the plan if the inputs barely fit.
 MIN_STRIP_ROOM_BYTES = 1 << 20
 STRIP_ROOM_PARTS = 4
+# Restoring gets at least one of this many parts of the memory. With less, it would write a few rows at a time.
+RESTORING_PARTS = 16
 # Most searches find fewer runs for each leaf. A budget that holds this many is ample.
 AMPLE_RUNS = 8
 # A job stores about this many bytes of runs for each query.
@@ -99,6 +101,7 @@ class Account:
             key_cache_bytes=min(self._spare_bytes // 8 // resources.threads, MAX_CACHE_BYTES),
             tree_cache_bytes=min(self._spare_bytes // 2 // (tree_arrays * resources.threads), MAX_CACHE_BYTES),
             mask_room_bytes=mask_room_bytes,
+            min_restoring_bytes=self.room.peak_bytes // RESTORING_PARTS,
             run_bytes=self.room.run_bytes,
             max_runs=min(bytes_beside_tree // FOUND_RUN_BYTES, runs_room_bytes // self.room.run_bytes),
             may_spill=may_spill,

@@ -70,6 +70,7 @@ class Outcome(NamedTuple):
     pairs: int
     checksum: int  # of the order and the runs
     strips: int
+    tiles: int
     result: np.ndarray
 
 
@@ -92,7 +93,8 @@ def outcome_of(monkeypatch, tmp_path):
         [plan] = plans
         plans.clear()
         assert plan.memory_bytes <= memory
-        return Outcome(plan.problem.pairs, plan.problem.skipping.checksum, len(strips), np.array(result[...]))
+        checksum = plan.problem.skipping.checksum
+        return Outcome(plan.problem.pairs, checksum, len(strips), plan.chosen.query_parts, np.array(result[...]))
 
     monkeypatch.setattr(skipping, "with_verdict", planned)
     monkeypatch.setattr(HeadStrips, "strip", lambda *arguments: strips.append(None) or strip(*arguments))
@@ -109,7 +111,7 @@ def assert_no_cliff(outcome_of, call, budgets, rng):
         case = f"{memory / MIB:.2f} MiB, {threads} threads"
         tight = outcome_of(call, int(memory), int(threads))
         assert (tight.pairs, tight.checksum) == (ample.pairs, ample.checksum), case
-        assert tight.strips <= call.max_strips, case
+        assert max(tight.strips, tight.tiles) <= call.max_strips, case
         np.testing.assert_allclose(tight.result, ample.result, rtol=1e-4, atol=1e-4, err_msg=case)
         most_strips = max(most_strips, tight.strips)
     assert most_strips
@@ -129,6 +131,19 @@ def test_a_sweep_of_budgets_and_threads(outcome_of, seed):
     rng = np.random.default_rng(seed)
     call = drawn_call(seed, int(rng.uniform(2, 4) * MIB))
     assert_no_cliff(outcome_of, call, np.geomspace(FLOOR_BYTES, 20 * MIB, 16), rng)
+
+
+@pytest.mark.slow
+def test_threads_that_barely_fit_leave_long_tiles_and_the_same_bits(outcome_of):
+    rng = np.random.default_rng(0)
+    x = (rng.random((150_000, 2)) * 387).astype("float32")
+    call = Call("attention", (x, x, rng.standard_normal((len(x), 1), "float32")), {"score": cqsa.gaussian(0.3)})
+    ample = outcome_of(call, 1 << 30, 1)
+    for mib in (10, 15.5):
+        tight = outcome_of(call, int(mib * MIB), 8)
+        assert not tight.strips
+        assert tight.tiles <= call.max_strips
+        np.testing.assert_array_equal(tight.result, ample.result)
 
 
 def peak_bytes(seed, memory, threads, folder):

@@ -44,6 +44,7 @@ class MemoryTable:
     key_cache_bytes: int  # the pages that each thread keeps of the keys in a file, and of their weights
     tree_cache_bytes: int  # the same for each array of a tree in a file
     mask_room_bytes: int  # what the terms leave to the mask, or to a strip
+    min_restoring_bytes: int  # taken from the share of the plan, which has ended by then
     run_bytes: int  # what a run takes in a mask
     max_runs: int  # in memory
     may_spill: bool  # whether further runs go to files, so that the call computes in strips
@@ -68,7 +69,9 @@ class MemoryTable:
     def restoring_bytes(self, mask_bytes: int) -> int:
         """Return the memory in which results return to the caller's order, beside a mask of this size."""
         spare_bytes = self.mask_room_bytes - mask_bytes
-        return spare_bytes // 2 if self.spills_points else spare_bytes  # the heap keeps some of what the sort has used
+        if self.spills_points:  # the heap keeps some of what the sort has used
+            spare_bytes //= 2
+        return max(spare_bytes, self.min_restoring_bytes)
 
     def order_store(self) -> Store:
         """Return a store for the order of the queries or of the keys."""
