@@ -26,18 +26,18 @@ from ..scoring.scores.bias import DistanceBias
 from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
-from .boxes import Level, Tree, boxes_of
-from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .first_pass import FirstPass
-from .near_keys import Settings, was_sorted_by_segments
-from .near_masks import near_mask
-from .points import PointPass
-from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
-from .sorted_copies import Copier
-from .spatial_order import sort_in_space
+from .inputs.reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
+from .point_pass import PointPass
+from .search.boxes import Level, Tree, boxes_of
+from .search.near_masks import near_mask
+from .search.search_settings import STORED, Settings, was_sorted_by_segments
+from .sort.clouds import ORDINARY, Cloud, SortedCloud, Tokens
+from .sort.sorted_copies import Copier
+from .sort.spatial_order import sort_in_space
 from .verdict import WINDOW, Verdict
-from .window import WindowPass, blocks_of
 from .window_masks import UNBOUNDED
+from .window_pass import WindowPass, blocks_of
 
 # The values in version 1. They must not follow the constants of the same names in other modules.
 PROBES = 3
@@ -53,6 +53,8 @@ def pass_for(first: FirstPass, stored: object) -> FirstPass:
         return first
     # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
     first = replace(first, by_segments=was_sorted_by_segments(stored), may_spill=first.may_spill and "strip" in stored)
+    if stored.get("method") == STORED and first.relevance.bits is not None:  # the search of top_k depends on the flag
+        first = replace(first, may_sort=False)  # so that it asks for no scratch space
     if "version" in stored:
         return first
     if isinstance(first.attention.mask, Condition) or first.visibility.has_weights or first.attention.score.formula:
@@ -151,18 +153,25 @@ class _FirstPoints(PointPass):
         settings = Settings.from_record(stored)
         if settings is None:
             return None
-        return self._with_shared_points._search_again(settings)
+        return replace(self, queries=self._sortability.with_shared_points.queries)._search_again(settings)
 
     @property
     def _held_room_bytes(self) -> int:
         """The room that version 1 gave to sorted inputs. The job's plan may rely on the values staying in memory."""
         return self.room_bytes * 3 // 4
 
+    @property
+    def _factors(self) -> np.ndarray:
+        return self._sortability.factors
+
     def _search_again(self, settings: Settings) -> Verdict:
         """Sort the points if the job did, search each head, and return the verdict with its checksum of version 1."""
+        table = self._sortability.account.table(settings)
         order = None
         if settings.sorts:
-            order = Copier(self._sorting).run([self._order_of(side) for side in self._sorting.sides], self.outputs)
+            inputs = self._sortability.inputs
+            orders = [self._order_of(side) for side in inputs.sides]
+            order = Copier(inputs, table, self.resources).copy(orders, self.outputs)
         runs = []
         checksum = 0
         for head in self.queries.heads:
@@ -177,10 +186,10 @@ class _FirstPoints(PointPass):
 
         asked = self.attention.mask
         # The memory that stays in use: the mask, and any sorted inputs.
-        held_bytes = self._run_bytes * sum(head_runs.shape[1] for head_runs in runs)
+        held_bytes = table.run_bytes * sum(head_runs.shape[1] for head_runs in runs)
         if order is not None:
-            held_bytes += self._sorting.held_bytes
-            order = replace(order, spare_bytes=self._sorting.room_bytes - held_bytes)
+            order = replace(order, spare_bytes=table.mask_room_bytes - held_bytes)
+            held_bytes += table.held_bytes
             checksum = zlib.crc32(order.keys[:].data, zlib.crc32(order.queries[:].data, checksum))
         live = near_mask(runs, asked, self.queries.points.shape[1])
         return Verdict(settings.method, settings.parameters, asked, live, checksum, held_bytes, order, version=1)
@@ -214,14 +223,14 @@ class _FirstPoints(PointPass):
     @lazy_attribute
     def _hides_only_own(self) -> bool:
         """Whether the mask hides the diagonal, and nothing else."""
-        if not self._sorting.is_square:
+        if not self._sortability.inputs.is_square:
             return False
         return self._hidden_counts(Window(0, 0)) == self._hidden_counts(Full()) == {self.keys.tokens}
 
     @lazy_attribute
     def _own_key_suffices(self) -> bool:
         """Whether the key at the query itself is all that its anchor needs, so that no other has to be measured."""
-        if not self._sorting.is_square:  # the queries are not the keys
+        if not self._sortability.inputs.is_square:  # the queries are not the keys
             return False
         if self.relevance.rank != 1:  # top_k needs further keys
             return False
@@ -264,7 +273,9 @@ class _FirstPoints(PointPass):
         radii = self._radii(leaf_anchors)
         radii[np.logical_or.reduceat(kinds != ORDINARY, starts)] = np.inf  # a special query sees all keys
         # The home of a leaf is a key that is probably near its first query.
-        homes = rows.start + starts if self._sorting.is_square else tree.descend(points[::leaf], 0) * tree.cell
+        homes = (
+            rows.start + starts if self._sortability.inputs.is_square else tree.descend(points[::leaf], 0) * tree.cell
+        )
 
         def is_far(level: Level, owners: np.ndarray, nodes: np.ndarray) -> np.ndarray:
             return tree.gaps(level, nodes, opposites.take(owners, axis=1)) > radii.take(owners)
@@ -285,7 +296,7 @@ class _FirstPoints(PointPass):
         """Return the squared distances whose scores are a gap below those at ``anchors``, rounded up."""
         info = np.finfo(self.keys.dtype)
         gap = self.relevance.score_gap(self.keys.dtype, self.keys.tokens)  # whatever the values are
-        radii = anchors + gap if self._score.kind == "gaussian" else np.square(np.sqrt(anchors) + gap)
+        radii = anchors + gap if self._sortability.score.kind == "gaussian" else np.square(np.sqrt(anchors) + gap)
         roundings = 4 * (len(self._factors) + 8)
         return radii * (1 + roundings * info.eps) + roundings * info.tiny
 
@@ -309,9 +320,9 @@ class _FirstPoints(PointPass):
 
         # The homes of a row are nodes that are probably near it: by its point, by its index, or both.
         homes = []
-        if not self._sorting.is_square:
+        if not self._sortability.inputs.is_square:
             homes.append(tree.descend(points, level))
-        if self._sorting.is_square or not self._hides_nothing:
+        if self._sortability.inputs.is_square or not self._hides_nothing:
             homes.append(np.arange(rows.start, rows.stop) // node_keys)
         coordinates = np.ascontiguousarray(points.T)
         if settings.probes:

@@ -120,23 +120,27 @@ def test_no_modules_import_each_other() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parent", "example"),
+    ("package", "known_pair"),
     [
         ("storage", ("storage.h5.chunked", "storage.base.dtypes")),
+        ("skipping", ("skipping.search.boxes", "skipping.sort.clouds")),
         ("verification", ("verification.api", "verification.reports.tolerance")),
     ],
+    ids=["storage", "skipping", "verification"],
 )
-def test_subfolders_are_layers_in_the_order_of_the_map(parent: str, example: tuple[str, str]) -> None:
-    from_the_top = ["", *(folder[1] for folder in mapped_folders() if folder[0] == parent and folder[1:])]
+def test_subfolders_are_layers_in_the_order_of_the_map(package: str, known_pair: tuple[str, str]) -> None:
+    from_the_top = ["", *(folder[1] for folder in mapped_folders() if folder[0] == package and folder[1:])]
     depths = {}
     graph = import_graph()
     for module in graph:
         top, *folders, _ = ["", module] if "." not in module else module.split(".")
-        if top == parent:
+        if top == package:
             depths[module] = from_the_top.index("".join(folders))
+    if package == "skipping":
+        depths["skipping.errors"] = len(from_the_top)  # every layer may raise them
     pairs = [(module, imported) for module in depths for imported in graph[module] if imported in depths]
     assert [(module, imported) for module, imported in pairs if depths[imported] < depths[module]] == []
-    assert example in pairs  # it looks at something
+    assert known_pair in pairs  # it looks at something
 
 
 def test_forward_references_are_only_for_checkers() -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from support.cases.skipping_cases import cloud
+from support.cases.skipping_cases import cloud, spill
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -24,9 +24,10 @@ from cqsa_arrays.calls import skipping
 from cqsa_arrays.engine.strips import StripKernel
 from cqsa_arrays.scoring.masking.condition import intervals_of
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.skipping import first_pass, search_room, sorting, strips
-from cqsa_arrays.skipping.arrays import FileArray, Steps, Store
-from cqsa_arrays.skipping.sorted_copies import Copier
+from cqsa_arrays.skipping import first_pass
+from cqsa_arrays.skipping.inputs.file_arrays import FileArray, Steps, Store
+from cqsa_arrays.skipping.search import strips
+from cqsa_arrays.skipping.sort.sorted_copies import Copier
 from cqsa_arrays.system.platforms import host
 from cqsa_arrays.verification.partial import verify_partial
 
@@ -38,16 +39,6 @@ def found(verdicts, monkeypatch):
     run = first_pass.FirstPass.run
     monkeypatch.setattr(first_pass.FirstPass, "run", lambda self: seen.append(run(self)) or seen[-1])
     return seen
-
-
-def spill(patch, spare_bytes, strip_rows):
-    """Let a small call work as a large one does in a small budget."""
-    patch.setattr(sorting.Sorting, "_spills", True)
-    patch.setattr(sorting.Sorting, "spills_points", property(lambda self: self.may_spill))
-    patch.setattr(sorting.Sorting, "spare_bytes", spare_bytes)
-    patch.setattr(search_room.SearchRoom, "_pages_tree", property(lambda self: self.may_spill))
-    patch.setattr(search_room.SearchRoom, "max_runs", 100)
-    patch.setattr(search_room, "strip_rows", lambda *_: strip_rows)
 
 
 def stored(verdict):
@@ -127,10 +118,10 @@ def test_order_runs_and_pairs_do_not_depend_on_the_budget(found, monkeypatch, se
     rng = np.random.default_rng(seed)
     inputs, arguments, bias = drawn_call(rng)
     options = Options(threads=int(rng.integers(1, 4)), kernel="numba" if seed % 8 == 0 else "auto")
-    monkeypatch.setattr(first_pass.FirstPass, "_saves", lambda *_, **__: True)
+    monkeypatch.setattr(first_pass.FirstPass, "saves", lambda *_, **__: True)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 2)
     monkeypatch.setattr("cqsa_arrays.calls.first_pass.SYMMETRIC_BREAK_EVEN", 2)
-    monkeypatch.setattr("cqsa_arrays.skipping.points.PointPass._gains_nothing_by_sorting", False)
+    monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.gains_nothing_by_sorting", False)
     in_memory = cqsa.attention(*inputs, **arguments, options=options)
     spill(monkeypatch, int(2 ** rng.uniform(11, 16)), 48 * int(rng.integers(1, 9)))
     in_files = cqsa.attention(*inputs, **arguments, options=options)
@@ -301,7 +292,7 @@ def held_keys(monkeypatch):
     """The list gets how many sorted keys are still alive, whenever a call sorts or decides to compute all pairs."""
     earlier = []
     counts = []
-    run = Copier.run
+    run = Copier.copy
 
     def count(*_):
         counts.append(sum(keys() is not None for keys in earlier))
@@ -312,36 +303,57 @@ def held_keys(monkeypatch):
         earlier.append(weakref.ref(order.inputs.k))
         return order
 
-    monkeypatch.setattr(Copier, "run", counted)
+    monkeypatch.setattr(Copier, "copy", counted)
     monkeypatch.setattr(skipping, "warn_of_most_pairs", count)
     return counts
 
 
-def test_points_leave_the_memory_to_many_threads(caplog, tmp_path, held_keys):
+def test_many_threads_do_not_make_a_call_sort_twice(caplog, tmp_path, held_keys):
     x, v = np.random.default_rng(0).random((2, 300_000, 2), "float32")
     call = {"score": cqsa.gaussian(0.0005), "device": "cpu", "options": Options(threads=8)}
     expected = cqsa.attention(x, x, v, **call)
     with caplog.at_level("INFO", "cqsa_arrays"):
         result = cqsa.attention(x, x, v, **call, memory="20MiB", out=tmp_path / "out.h5")
     assert "skipping leaves" in caplog.text
-    assert held_keys == [0, 0, 0]  # the second call sorts twice
+    assert held_keys == [0, 0]
     np.testing.assert_allclose(result[...], expected, atol=1e-5)
 
 
-def test_a_call_frees_its_sorted_points_before_it_computes_all_pairs(tmp_path, monkeypatch, held_keys):
-    rng = np.random.default_rng(0)
-    x = rng.random((150_000, 2), "float32")
-    v = rng.random((150_000, 4), "float32")
+def test_a_call_frees_its_sorted_points_before_it_computes_all_pairs(verdicts, monkeypatch, held_keys):
+    def refuse(*_):
+        raise cqsa.BudgetError("no plan fits")
 
-    def interrupt(*_):
-        raise KeyboardInterrupt
+    monkeypatch.setattr(skipping, "with_verdict", refuse)
+    x = cloud("uniform", np.random.default_rng(0), 3000, 2)
+    cqsa.top_k(x, x, 2, score=cqsa.gaussian(0.01), device="cpu")
+    assert held_keys == [0, 0]
 
-    monkeypatch.setattr(skipping, "_with_all_pairs", interrupt)
-    call = {"score": cqsa.gaussian(0.001), "device": "cpu", "options": Options(threads=8)}
-    with pytest.raises(KeyboardInterrupt):
-        cqsa.attention(x, x, v, **call, memory="14MiB", out=tmp_path / "out.h5")
-    assert len(held_keys) > 1
-    assert held_keys[-1] == 0
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_verdict_without_room_for_a_plan_moves_to_files_and_shortens_its_strips(found, monkeypatch, seed):
+    inputs, arguments, _ = drawn_call(np.random.default_rng(seed))
+    monkeypatch.setattr(first_pass.FirstPass, "saves", lambda *_, **__: True)
+    monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 2)
+    monkeypatch.setattr("cqsa_arrays.calls.first_pass.SYMMETRIC_BREAK_EVEN", 2)
+    monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.gains_nothing_by_sorting", False)
+    expected = cqsa.attention(*inputs, **arguments)
+    with_verdict = skipping.with_verdict
+    accepted = []
+
+    def only_short_strips(job, verdict):
+        if not 0 < verdict.strip_rows < 400:
+            raise cqsa.BudgetError("no plan fits")
+        accepted.append(verdict)
+        return with_verdict(job, verdict)
+
+    monkeypatch.setattr(skipping, "with_verdict", only_short_strips)
+    np.testing.assert_allclose(cqsa.attention(*inputs, **arguments), expected, rtol=1e-4)
+    [moved] = accepted
+    assert len(found) == 2  # each call has searched once
+    assert moved.strip_rows == 384
+    assert all(isinstance(array, FileArray) for array in (*moved.order.arrays.values(), moved.order.queries))
+    assert stored(moved) == stored(found[0])
+    assert moved.points_checksum == found[0].points_checksum
 
 
 @pytest.mark.parametrize("memory", ["44MiB", "60MiB"])  # in the second, a new plan fits, but that of the job does not
