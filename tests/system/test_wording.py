@@ -119,7 +119,8 @@ PYTHON_ALONE = (
     "Options(restart=True, overwrite=True)",  # map_rows has no command
     "If it holds the bits of bfloat16, add the attribute dtype='bfloat16'. Otherwise store it as floats.",
     ", out='points.npy').",  # a command takes no list of names
-    "mask=~np.isnan(k).any(axis=-1)",  # one half of an Advice
+    "mask=~np.isnan(k).any(axis=-1)", "mask=~np.isnan(bias)",  # each is one half of an Advice
+    ", dtype=float).",  # a command takes no table of astropy
 )  # fmt: skip
 COMMAND_ALONE = (
     # No function converts files.
@@ -134,6 +135,7 @@ COMMAND_ALONE = (
     "pass --as-matched, or use a pattern without it.",
     "Save both with the same names. If they are in the same order, pass --as-matched.",
     "--mask and a flag for each key",
+    "--mask",
 )
 # The command does not spell warnings anew, so these give both spellings.
 FOR_BOTH = (FILL_ADVICE, CHANNELS_ADVICE, SCRATCH_ADVICE)
