@@ -15,8 +15,9 @@ from support.cases.uneven import draw_case
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations import exact
 from cqsa_arrays.operations.attention.reference import block_values, negligible, without_bounds
-from cqsa_arrays.operations.attention.reference.score_limits import Interval, enclose
+from cqsa_arrays.operations.attention.reference.score_limits import Interval, enclose, enclose_with_size
 from cqsa_arrays.operations.attention.reference.steps import Steps
+from cqsa_arrays.operations.attention.reference.values import ValueSums
 from cqsa_arrays.scoring.expressions.formula import OPERATIONS, evaluate
 from cqsa_arrays.scoring.expressions.tree import Table
 from cqsa_arrays.scoring.ranges import Range
@@ -59,6 +60,8 @@ SETTINGS = {
     "condition": (tokens, {"mask": lambda query, key: (query + key) % 3 == 0}),
     "bias of pairs": (tokens, {"bias": of_keys() * np.arange(ROWS, dtype="float32")[:, None] / ROWS}),
     "padding": (tokens, {"bias": np.where(np.arange(KEYS) < 5000, -1e9, 0).astype("float32")}),
+    "smooth formula": (tokens, {"score": lambda product: product + np.tanh(product), "bias": of_keys()}),
+    "Cauchy": (points, {"score": lambda squared_distance: -3 * np.log(1 + 100 * squared_distance)}),
     "wide Gaussian": (points, {"score": cqsa.gaussian(0.5)}),
     "ALiBi": (tokens, {"bias": cqsa.alibi([0.5, 0.1])}),
     "ALiBi as a formula": (tokens, {"score": lambda product, query, key: product - 0.25 * abs(query - key)}),
@@ -94,12 +97,22 @@ def with_bounds(monkeypatch, check):
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("name", SETTINGS)
-def test_values_and_sizes_are_those_of_the_whole_reference(name, dtype, references):
+def test_values_and_sizes_are_those_of_the_whole_reference(name, dtype, references, monkeypatch):
+    score_errors = []
+    results = ValueSums.results
+
+    def recorded(self, limits):
+        found = results(self, limits)
+        score_errors.append(found.score_error)
+        return found
+
+    monkeypatch.setattr(ValueSums, "results", recorded)
     make, keywords = SETTINGS[name]
     arrays = make(dtype)
     assert cqsa.verify(cqsa.attention(*arrays, **keywords), *arrays, **keywords).passed
     [(plain, whole)] = references
     plain, whole = plain["out"].exact, whole["out"].exact
+    assert (whole.rounding.lse.ravel() <= score_errors[-1].ravel()).all()
     np.testing.assert_allclose(plain.out, whole.out, rtol=0, atol=1e-12)
     np.testing.assert_allclose(plain.lse, whole.lse, rtol=1e-13, atol=1e-13)
     np.testing.assert_allclose(plain.rounding.running, whole.rounding.running, rtol=1e-11)
@@ -120,7 +133,7 @@ def test_few_pairs_are_scored_if_weights_fall_with_the_distance(name, function, 
         return base(self, score, queries, keys)
 
     monkeypatch.setattr(Steps, "base", counted)
-    monkeypatch.setattr(block_values, "_TILE_PAIRS", 1 << 16)
+    monkeypatch.setattr(block_values, "_BLOCK_TOKENS", 4096)
     monkeypatch.setattr(negligible, "_JOINED_PAIRS", 1)
     with monkeypatch.context() as patch:
         patch.setattr(Computation, "expected", None)
@@ -226,6 +239,7 @@ def random_formula(rng, depth):
 def test_the_limits_of_a_formula_hold_for_all_its_values():
     rng = np.random.default_rng(0)
     known = 0
+    sized = 0
     for _ in range(2000):
         formula = random_formula(rng, 4)
         products = np.linspace(*np.sort(rng.integers(-3, 4, 2)), 13)[:, None]
@@ -236,7 +250,13 @@ def test_the_limits_of_a_formula_hold_for_all_its_values():
             known += 1
             values, _ = evaluate(formula, {"product": products, "key": keys}, {})
             assert ((low <= values) & (values <= high)).all(), formula
+        _, limit = enclose_with_size(formula, intervals, {"product": 5.0}, 1e-7)
+        if np.isfinite(limit):
+            sized += 1
+            _, sizes = evaluate(formula, {"product": products, "key": keys}, {"product": 5.0}, 1e-7)
+            assert np.all(sizes <= limit * (1 + 1e-12)), formula
     assert known > 1000
+    assert sized > 200
 
 
 @pytest.mark.parametrize("name", ["dense", "Gaussian"])

@@ -13,8 +13,8 @@ from ....scoring.scores.score import DotProduct
 from .negligible import GAP, Tile, base_range, gains_by_sorting, near_points, near_rows, squared_norms
 from .pairs import HeadPairs
 from .rounding import ROUNDING, SCORE_ERROR
-from .score_limits import Interval, bias_limit
-from .steps import REPEAT_TOKENS, Scores, Steps, has_equal_hashes
+from .score_limits import Interval, bias_limit, formula_size_limit
+from .steps import REPEAT_TOKENS, ROUNDED_OF_DISTANCE, Scores, Steps, has_equal_hashes
 from .sums import TileSums, finite_shift, tile_sums
 
 # The limits of a block: its keys, the elements of its keys and values, and its pairs. It has at least REPEAT_TOKENS
@@ -32,6 +32,11 @@ _TILE_ROWS = 16
 _MAX_SQUARE = 1e200
 # Smaller scores need no shift.
 _MAX_UNSHIFTED = 30.0
+# The errors of a formula are followed for each pair if their limit for the whole tile exceeds this.
+_MAX_FORMULA_ERROR = 1e-4
+# That limit is taken over these shares of the range of the products, or of the largest squared distance.
+_PRODUCT_CUTS = np.linspace(0.0, 1.0, 17)
+_DISTANCE_CUTS = np.append(0.0, 2.0 ** np.arange(-47, 1))
 # The hash of a key mixes its first coordinates by these factors.
 _HASH_FACTORS = np.exp(np.arange(8) / 4)
 
@@ -208,7 +213,14 @@ class KeyBlocks:
         pairs = self.pairs
         score = pairs.attention.score
         bias = pairs.bias_at(rows, near.tokens) if pairs.has_pair_bias else near.bias
-        scored = self._scores(rows, near, visible, bias, largest_base, steps)
+        base = steps.base(score, pairs.queries[:, rows], near.keys)
+        sizes = np.zeros(1)
+        unit = 0.0
+        formula_sizes = None if score.formula is None else self._formula_limits(rows, near, base, largest_base)
+        if score.formula is not None and formula_sizes is None:
+            sizes = self._base_sizes(base, largest_base)
+            unit = self._unit
+        scored = pairs.scores(rows, near.tokens, base, visible=visible, bias=bias, sizes=sizes, unit=unit).hidden()
         exponents = np.require(scored.scores, np.float64, ["C", "W"])
         is_unbiased = bias is None and pairs.attention.bias is None
         is_product = isinstance(score, DotProduct) and score.formula is None and is_unbiased
@@ -217,10 +229,12 @@ class KeyBlocks:
 
         if is_product:
             score_sizes = self._product_sizes(largest_base) + 2 * largest_base
-        elif score.formula is None:
-            score_sizes = self._built_in_sizes(rows, near.tokens, shift, largest_base, bias)
+        elif unit:
+            score_sizes = self._sizes_of_pairs(scored, shift)
+        elif formula_sizes is not None and is_unbiased:
+            score_sizes = formula_sizes
         else:
-            score_sizes = self._formula_sizes(scored, shift)
+            score_sizes = self._sizes_of_sums(rows, near.tokens, shift, largest_base, bias, formula_sizes)
 
         if not is_moderate:
             exponents -= finite_shift(shift)[..., None]
@@ -231,30 +245,37 @@ class KeyBlocks:
         squares, moments = _squares_and_moments(weights, near)
         return TileValues(rows, sums, squares, moments, score_sizes)
 
-    def _scores(
-        self, rows: np.ndarray, near: _Keys, visible: np.ndarray | None, bias: np.ndarray | None,
-        largest_base: np.ndarray, steps: Steps,
-    ) -> Scores:  # fmt: skip
-        """Return the scores of a tile. Only those of a formula have sizes: its steps may have any errors."""
-        score = self.pairs.attention.score
-        queries = self.pairs.queries[:, rows]
-        base = steps.base(score, queries, near.keys)
-        if score.formula is None:
-            sizes = np.zeros(1)
-        elif isinstance(score, DotProduct):
-            sizes = self._product_sizes(largest_base)[..., None]
+    def _formula_limits(
+        self, rows: np.ndarray, near: _Keys, base: np.ndarray, largest_base: np.ndarray
+    ) -> np.ndarray | None:
+        """Return ``score_sizes`` of the formula without the biases, or None if no small limit holds for the tile."""
+        pairs = self.pairs
+        score = pairs.attention.score
+        high = base.max(axis=2, keepdims=True)
+        if isinstance(score, DotProduct):
+            cuts = base.min(axis=2, keepdims=True) * (1 - _PRODUCT_CUTS) + high * _PRODUCT_CUTS
         else:
-            sizes = steps.sizes(score, queries, near.keys, base)
-        unit = 0.0 if score.formula is None else self._unit
-        return self.pairs.scores(rows, near.tokens, base, visible=visible, bias=bias, sizes=sizes, unit=unit).hidden()
+            cuts = high * _DISTANCE_CUTS
+        pieces = Interval(cuts[..., :-1], cuts[..., 1:])
+        keys = Range(int(near.tokens[0]), int(near.tokens[-1]) + 1)
+        sizes = self._base_sizes(pieces.high, largest_base)
+        limits = formula_size_limit(score, pairs.heads, pairs.seen.rows[rows], keys, pieces, sizes, self._unit)
+        return limits if (self._unit * limits <= _MAX_FORMULA_ERROR).all() else None
+
+    def _base_sizes(self, base: np.ndarray, largest_base: np.ndarray) -> np.ndarray:
+        """Return a limit on ``Steps.sizes`` for a formula. It broadcasts to the ``base`` (g, R, n)."""
+        if isinstance(self.pairs.attention.score, DotProduct):
+            return self._product_sizes(largest_base)[..., None]
+        return ROUNDED_OF_DISTANCE * base
 
     def _product_sizes(self, largest_base: np.ndarray) -> np.ndarray:
         """Return a limit on ``Steps.sizes`` of products: no partial sum exceeds the product of the norms."""
         return (1 + ROUNDING * math.sqrt(self.pairs.queries.shape[2])) * largest_base
 
-    def _built_in_sizes(
-        self, rows: np.ndarray, tokens: np.ndarray, shift: np.ndarray, largest_base: np.ndarray, bias: np.ndarray | None
-    ) -> np.ndarray:
+    def _sizes_of_sums(
+        self, rows: np.ndarray, tokens: np.ndarray, shift: np.ndarray, largest_base: np.ndarray,
+        bias: np.ndarray | None, formula_sizes: np.ndarray | None,
+    ) -> np.ndarray:  # fmt: skip
         """Return ``score_sizes`` of a score with biases, or of distances.
 
         The magnitudes of the terms of a sum add up to at most that of the sum, plus twice its positive terms.
@@ -265,11 +286,13 @@ class KeyBlocks:
         if bias is not None:
             positive += np.maximum(bias.max(axis=2), 0.0)
         magnitude = np.abs(finite_shift(shift)) + GAP
+        if formula_sizes is not None:
+            return 2 * (formula_sizes + magnitude + positive)
         if isinstance(pairs.attention.score, DotProduct):
             return self._product_sizes(largest_base) + 2 * (magnitude + positive + largest_base)
         return 4 * (magnitude + 2 * positive) + magnitude  # the size of a distance score is four times its magnitude
 
-    def _formula_sizes(self, scored: Scores, shift: np.ndarray) -> np.ndarray:
+    def _sizes_of_pairs(self, scored: Scores, shift: np.ndarray) -> np.ndarray:
         """Return ``score_sizes`` of a formula, also over the keys that their errors may raise into the gap."""
         sizes = np.abs(scored.scores)
         sizes += scored.sizes

@@ -1,4 +1,4 @@
-"""Upper limits of the scores of whole ranges of pairs, by interval arithmetic on their definitions.
+"""Upper limits of the scores of whole ranges of pairs and of their errors, by interval arithmetic on definitions.
 
 The planner's skipping has limits of its own. The reference must not use them: a fault there would cancel.
 """
@@ -17,6 +17,7 @@ from ....scoring.definitions import bias_by_distance, scores_of
 from ....scoring.expressions.tree import FUNCTIONS, Array, Node
 from ....scoring.ranges import Range
 from ....scoring.scores.bias import DistanceBias
+from ....scoring.scores.score import Score
 
 # These are monotonic in each argument, so their extremes lie at the corners. A divisor must keep its sign.
 _MONOTONIC = frozenset((
@@ -44,16 +45,32 @@ def score_limit(
         unbiased = Attention(attention.mask, score)
         at_ends = (scores_of(unbiased, heads, end, np.zeros(1), rows, rows, 0.0)[0] for end in base)
         return reduce(np.maximum, at_ends)
+    limits = enclose(score.formula, _variables(score, heads, rows, keys, base), unit)
+    return np.broadcast_to(np.where(np.isnan(limits.low), np.nan, limits.high), base.low.shape)
+
+
+def formula_size_limit(
+    score: Score, heads: Range, rows: np.ndarray, keys: Range, base: Interval, base_sizes: Array, unit: float
+) -> np.ndarray:
+    """Return a limit (g, R) on the size of a formula's score plus its magnitude, if the base lies in any interval.
+
+    It is NaN or inf if the formula may jump, or may not be finite.
+    """
+    assert score.formula is not None
+    variables = _variables(score, heads, rows, keys, base)
+    limits, sizes = enclose_with_size(score.formula, variables, {score.variable: base_sizes}, unit)
+    return np.broadcast_to(sizes + _magnitude(limits), base.low.shape).max(axis=2)
+
+
+def _variables(score: Score, heads: Range, rows: np.ndarray, keys: Range, base: Interval) -> dict[str, Interval]:
     head = score.first_head + np.arange(heads.start, heads.stop, dtype=float)[:, None, None]
     query = rows[:, None].astype(float)
-    variables = {
+    return {
         score.variable: base,
         "head": Interval(head, head),
         "query": Interval(query, query),
         "key": Interval(np.float64(keys.start), np.float64(keys.stop - 1)),
     }
-    limits = enclose(score.formula, variables, unit)
-    return np.broadcast_to(np.where(np.isnan(limits.low), np.nan, limits.high), base.low.shape)
 
 
 def bias_limit(bias: DistanceBias | None, heads: Range, rows: np.ndarray, keys: Range) -> np.ndarray:
@@ -83,6 +100,41 @@ def enclose(node: Node, variables: Mapping[str, Interval], unit: float) -> Inter
             return Interval(low * (1 - unit * np.sign(low)), high * (1 + unit * np.sign(high)))
     constant = np.asarray(node, float)
     return Interval(constant, constant)
+
+
+def enclose_with_size(
+    node: Node, variables: Mapping[str, Interval], sizes: Mapping[str, Array], unit: float
+) -> tuple[Interval, Array]:
+    """Return limits on the exact value of a formula, and one on the size that ``evaluate`` gives it."""
+    if not isinstance(node, tuple):
+        return enclose(node, variables, 0.0), sizes.get(node, 0.0) if isinstance(node, str) else 0.0
+    name, *arguments = node
+    if name == "table":
+        limits = enclose(node, variables, 0.0)
+        return limits, _magnitude(limits)
+    parts, part_sizes = zip(*[enclose_with_size(part, variables, sizes, unit) for part in arguments], strict=True)
+    limits = _of_operation(name, list(parts))
+    match name:
+        case "add" | "subtract" | "negative" | "absolute" | "minimum" | "maximum" | "tanh":  # no slope exceeds 1
+            inherited = sum(part_sizes)
+        case "multiply":
+            inherited = _magnitude(parts[1]) * part_sizes[0] + _magnitude(parts[0]) * part_sizes[1]
+        case "divide":
+            least_divisor = _of_operation("absolute", [parts[1]]).low
+            inherited = (part_sizes[0] + _magnitude(limits) * part_sizes[1]) / least_divisor
+        case "exp":
+            inherited = limits.high * part_sizes[0]
+        case "log":
+            inherited = part_sizes[0] / parts[0].low
+        case "sqrt":
+            inherited = np.fmin(0.5 * part_sizes[0] / np.abs(limits.low), np.sqrt(part_sizes[0] / unit))
+        case _:
+            inherited = np.nan
+    return limits, inherited + _magnitude(limits)
+
+
+def _magnitude(interval: Interval) -> Array:
+    return np.maximum(np.abs(interval.low), np.abs(interval.high))
 
 
 def _of_operation(name: str, parts: list[Interval]) -> Interval:

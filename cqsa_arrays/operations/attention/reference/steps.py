@@ -25,7 +25,7 @@ COMPILED_ROWS = 32
 """Number of rows that the compiled loops of a long check take at once. They share the transposed keys and values."""
 
 # What is rounded on the way to a distance, beside its square: a difference, a factor, and their product.
-_ROUNDED_OF_DISTANCE = 4.0
+ROUNDED_OF_DISTANCE = 4.0
 
 HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 
@@ -76,7 +76,7 @@ class Steps(threading.local):
         """
         if not isinstance(score, DotProduct):
             factor = 1.5 if getattr(score, "kind", "") == "laplacian" else 1  # the root halves it
-            return _ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
+            return ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
         # Each vector has its own unit, so that squares stay in range, also beside an outlier.
         rows, row_units = directions_and_peaks(score.scale * queries.reshape(-1, keys.shape[1]))
         keys, key_units = directions_and_peaks(keys)
