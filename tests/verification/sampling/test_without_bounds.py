@@ -151,11 +151,11 @@ def test_a_query_far_from_all_keys_gets_them_all(references):
     np.testing.assert_allclose(plain["out"].values, whole["out"].values, rtol=0, atol=1e-11)
 
 
-@pytest.mark.parametrize(("array", "number"), [(2, 1e60), (2, np.nan), (2, np.inf), (1, np.nan), (0, np.nan)])
+@pytest.mark.parametrize(("array", "number"), [(2, 1e90), (2, np.nan), (2, np.inf), (1, np.nan), (0, np.nan)])
 def test_a_result_that_ignores_what_counts_in_spite_of_its_distance_fails(array, number):
     arrays = points("float64")
     arrays[0][0] = 0.5
-    arrays[1][0] = 0.5, 0.5 + 0.004 * 14  # its weight is exp(-98)
+    arrays[1][0] = 0.5, 0.5 + 0.004 * 18  # its weight is exp(-162)
     result = cqsa.attention(*arrays, score=NARROW)
     arrays[array][0] = number
     if array == 0:
@@ -198,7 +198,7 @@ def test_rows_that_only_equal_keys_leave_undetermined_do_not_pass(repeats, monke
     k[:, 0] = 3000
     k[:, 1] = np.arange(keys) % 2 * 1e-6 if repeats else np.linspace(0, 1e-6, keys)
     v = np.where(np.arange(keys) % 2, 1, -1).astype("float32")[:, None]
-    q = np.ones((1, 2), "float32")
+    q = np.array([[1, 0]], "float32")  # all scores are equal
     right = np.zeros((1, 1), "float32")
 
     def check():
