@@ -12,6 +12,7 @@ from typing import cast
 
 from ..durable.records.job_record import JobRecord
 from ..durable.setup import STACKED
+from ..engine.hidden_queries import has_flag_per_query
 from ..scoring.expressions.tree import variables_of
 from ..scoring.masking.algebra import is_listed
 from ..scoring.masking.base import Mask
@@ -60,8 +61,8 @@ def why_not_stacked(checked: Pass) -> str:
         return "the score depends on the head or the query"
     if _depends_on_rows(checked.attention.mask, checked.inputs.q.shape[0]):
         return "the mask depends on the head or the query"
-    for name, source in checked.inputs.named.items():
-        if name in PAIRS and source.shape[1:3] != (1, 1) and not _is_along_queries(checked, name):
+    for name in checked.inputs.named:
+        if name in PAIRS and not (_is_along_keys(checked, name) or _is_along_queries(checked, name)):
             return f"the {'mask' if name in MASKS else name} depends on the head or the query"
     outputs = _outputs_along_queries(checked)
     if checked.inputs.q.token_major or any(output.layout.tokens_outside_heads for output in outputs):
@@ -87,6 +88,13 @@ def _depends_on_rows(mask: Mask, batch: int) -> bool:
             if table.shape[1] > 1 or table[LOW[1], 0] or table[HIGH[1], 0]:  # several pieces, or a slope
                 return True
     return False
+
+
+def _is_along_keys(checked: Pass, name: str) -> bool:
+    """Whether the mask or bias ``name`` concerns only the keys. One flag for all keys hides a head's only query."""
+    source = checked.inputs[name]
+    hides_queries = name in MASKS and has_flag_per_query(source, checked.inputs.q.shape[2])
+    return source.shape[1:3] == (1, 1) and not hides_queries
 
 
 def _is_along_queries(checked: Pass, name: str) -> bool:

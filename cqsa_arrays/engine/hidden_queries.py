@@ -49,7 +49,7 @@ class HiddenQueries:
         condition = None
         if isinstance(attention.mask, Condition):
             queries = inputs.q.shape[2]
-            columns = {number for number, source in enumerate(inputs.masks) if _is_column(source, queries)}
+            columns = {number for number, source in enumerate(inputs.masks) if has_flag_per_query(source, queries)}
             condition = hiding_condition(attention.mask.node, columns)
         if condition is None and not attention.query_lengths:
             return None
@@ -168,7 +168,7 @@ def _must_wait(sink: Sink, problem: Problem) -> bool:
     return isinstance(sink, ArraySink) or problem.order is not None
 
 
-def _is_column(source: TokenSource, queries: int) -> bool:
+def has_flag_per_query(source: TokenSource, queries: int) -> bool:
     """Whether a mask array has one flag for each query."""
     _, _, rows, keys = source.shape
     stored = unconverted(source)

@@ -164,7 +164,7 @@ def test_only_short_heads_are_stacked(queries, heads, are_stacked):
     assert rasters.as_searched(job).inputs.q.shape[1] == (1 if are_stacked else heads)
 
 
-def stop_job(name, **options):
+def stop_job(name, score=NARROW, **options):
     """Begin a job of files, and compute one of its lanes."""
     with h5py.File("x.h5", "w") as file:
         for dataset, array in {"q": RASTER, "k": POINTS, "v": VALUES, "g": GRADIENT, "land": LAND}.items():
@@ -173,7 +173,7 @@ def stop_job(name, **options):
     options = Options(durable=True, lanes=3, max_time=1e-9, **options)
     with pytest.raises(cqsa.JobStopped):
         getattr(cqsa, name)(
-            "x.h5:/q", "x.h5:/k", *others, score=NARROW, mask="x.h5:/land", out="out.h5", options=options
+            "x.h5:/q", "x.h5:/k", *others, score=score, mask="x.h5:/land", out="out.h5", options=options
         )
     cqsa.run_lane("out.h5")
 
@@ -203,6 +203,34 @@ def test_a_job_that_began_with_separate_heads_keeps_them(verdicts, searches, mon
     found = arrays_of(cqsa.resume("out.h5"))
     assert set(searches) <= {NX}
     assert_close(found, call("attention", RASTER, mask=LAND, options=Options(skip=False)))
+
+
+def within_radius(squared_distance):
+    return np.log(np.maximum(1 - squared_distance / 0.01**2, 0))
+
+
+@pytest.mark.parametrize("route", ["memory", "file", pytest.param("job", marks=pytest.mark.slow)])
+def test_hidden_cells_are_zero_and_cells_without_weight_are_nan(verdicts, searches, method, route):
+    if route == "job":
+        stop_job("attention", within_radius)
+        [found] = arrays_of(cqsa.resume("out.h5"))
+    else:
+        [found] = call("attention", RASTER, score=within_radius, mask=LAND, out="out.h5" if route == "file" else None)
+    assert searches[0] == NY * NX
+    squares = sum(np.square(RASTER[..., axis, None] - POINTS[:, axis]) for axis in range(2))
+    weights = np.maximum(1 - squares / 0.01**2, 0)
+    with np.errstate(invalid="ignore"):
+        expected = np.where(LAND, weights @ VALUES / weights.sum(axis=2, keepdims=True), 0)
+    assert np.isnan(expected).any()
+    assert_close([found], [expected])
+
+
+def test_a_flag_of_the_batch_hides_the_only_query_of_each_head(verdicts):
+    q = FLAT.reshape(2, -1, 1, 2)[:, :200]
+    k, v = (np.broadcast_to(array, (2, 1, *array.shape)) for array in (POINTS, VALUES))
+    found = cqsa.attention(q, k, v, score=NARROW, mask=np.array([True, False]).reshape(2, 1, 1, 1))
+    assert (found[0] >= 1).all()
+    assert (found[1] == 0).all()
 
 
 OBSTACLES = {
