@@ -228,9 +228,9 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
 def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Return the slice of a ``sliceable`` array as a dense NumPy array, masked or not, without applying attributes."""
-    if _is_foreign(array) or dask_array_in(array) is not None:
+    if is_foreign(array) or dask_array_in(array) is not None:
         stop_keeping_files()  # the user's code may open them in another mode, which HDF5 would refuse
-    if _is_foreign(array):
+    if is_foreign(array):
         return _foreign_slice(array, key, argument)
     # Every caller refuses text, and needs only its type and shape for that. HDF5 refuses a view of it as numbers.
     if is_hdf5_text(array) and np.dtype(array.dtype).kind not in "biufc":
@@ -241,7 +241,7 @@ def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     return _dense_block(array[key], argument)
 
 
-def _is_foreign(array: Any) -> bool:
+def is_foreign(array: Any) -> bool:
     """Whether the slices of ``array`` may differ from NumPy's, or lack its mask."""
     return library_of(array) not in _SLICE_LIKE_NUMPY
 
@@ -501,7 +501,7 @@ class SlicedInput(Source):
     def backing_arrays(self) -> list[Any]:
         """Return the arrays from which it reads. If some cannot be traced, add the array behind a small slice."""
         traced = list(backing_arrays(self.array))
-        if traced and not any(map(_is_foreign, traced)):
+        if traced and not any(map(is_foreign, traced)):
             return traced
         key = (slice(0, 1),) * len(self._array_shape)
         with read_errors(self._label, key):

@@ -14,7 +14,7 @@ from ...storage import DiskArray, as_numpy, is_on_gpu, is_sliced, masked_slice
 from ...storage.base.tiles import Box, Shape, key_of, shape_of, usual_tile, whole
 from ...storage.boxes.copied import TemporaryCopy
 from ...storage.libraries.chunk_shapes import decoded_chunks_of
-from ...storage.libraries.sliced import is_sparse, sliceable
+from ...storage.libraries.sliced import is_foreign, is_sparse, sliceable
 from ...storage.sources.box_source import BoxSource
 from ...storage.sources.stored_array import HDF5_KINDS, JOINED
 from ...system.errors import ArgumentError
@@ -39,7 +39,9 @@ def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
         remedy = "Compare only elements that are not masked, or fill the others."
         sentence = "it has masked elements"
         raise ArgumentError(argument, "masked elements", "an array of numbers", remedy, sentence=sentence)
-    return as_numpy(block, argument)
+    block = as_numpy(block, argument)
+    # A user's class may put its next slice into the same memory, while a thread still compares this one.
+    return block.copy() if is_sliced(array) and is_foreign(array) else block
 
 
 @contextmanager

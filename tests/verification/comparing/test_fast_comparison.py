@@ -242,3 +242,34 @@ def test_a_long_comparison_shows_its_progress(monkeypatch):
     assert cqsa.compare(*paths).passed
     assert len(shares) == 9
     assert sum(shares) == pytest.approx(1)
+
+
+class OneBuffer:
+    """A reader that returns each slice in the same memory."""
+
+    def __init__(self, array):
+        self.array = array
+        self.shape = array.shape
+        self.dtype = array.dtype
+        self.buffer = np.empty(array.size, array.dtype)
+
+    def __getitem__(self, key):
+        part = self.array[key]
+        block = self.buffer[: part.size].reshape(part.shape)
+        block[...] = part
+        return block
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_a_reader_may_reuse_its_buffer(is_wrong, small_blocks, monkeypatch):
+    def reading_all_first(blocks, compute, take, threads):  # as if the threads were slow
+        ordered.in_order(list(blocks), compute, take, threads)
+
+    monkeypatch.setattr(block_stream, "in_order", reading_all_first)
+    expected = np.random.default_rng(0).standard_normal((400, 6), "float32")
+    got = expected.copy()
+    got[7, 2] += is_wrong
+    report = cqsa.compare(got, expected)
+    assert report.passed != is_wrong
+    assert cqsa.compare(OneBuffer(got), OneBuffer(expected)) == report
+    assert cqsa.compare(OneBuffer(got), expected) == report
