@@ -280,6 +280,31 @@ def test_threads_share_the_blocks_and_change_no_bit(name, references, monkeypatc
     np.testing.assert_equal(shared, alone)
 
 
+class BoundToItsThread:
+    """An array that only the thread that made it may read, like a table of SQLite."""
+
+    def __init__(self, array):
+        self.array = array
+        self.shape = array.shape
+        self.dtype = array.dtype
+        self.thread = threading.get_ident()
+
+    def __getitem__(self, key):
+        assert threading.get_ident() == self.thread
+        return self.array[key]
+
+
+@pytest.mark.parametrize("name", ["k", "v", "bias", "mask"])
+def test_only_long_checks_call_the_slicing_of_a_user_from_threads(name, monkeypatch):
+    q, k, v = tokens()
+    given = {"k": k, "v": v, "bias": of_keys()[None] * q[0, :, :1], "mask": of_keys()[None] > q[0, :, :1]}
+    result = cqsa.attention(q, **given)
+    monkeypatch.setattr(without_bounds, "_THREAD_PAIRS", 0)
+    monkeypatch.setattr(ordered, "processors", lambda: 3)
+    given[name] = BoundToItsThread(given[name])
+    assert cqsa.verify(result, q, given.pop("k"), given.pop("v"), **given).passed
+
+
 def test_many_sampled_rows_of_a_file_share_their_reads(tmp_path, monkeypatch):
     x = np.random.default_rng(0).normal(size=(2, 20_000, 8)).astype("float32")
     np.save(tmp_path / "x.npy", x)

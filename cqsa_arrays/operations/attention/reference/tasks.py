@@ -18,6 +18,7 @@ from ....scoring.masking.base import joined
 from ....scoring.ranges import Range
 from ....scoring.scores.score import DotProduct, Score
 from ....storage import TokenSource
+from ....storage.libraries.sliced import SlicedInput, is_foreign
 from ....storage.reading.contiguous import ContiguousInput
 from ....storage.sources.pair_arrays import MAX_KEPT_ELEMENTS, PairArray
 from ....system.errors import ArgumentError
@@ -88,6 +89,7 @@ class Tasks:
         innermost = [getattr(source, "innermost", None) for source in self._sources.values()]
         is_contiguous = all(isinstance(source, ContiguousInput) for source in innermost)
         self._lock = nullcontext() if is_contiguous else threading.Lock()  # threads take turns to read other sources
+        self.calls_user_code = any(map(_calls_user_code, [*self._sources.values(), *pair_arrays]))
         self._loops = loops
         self.numpy_steps = Steps()
         self._compiled_steps: dict[bool, Steps] = {}  # by whether they include the bounds
@@ -135,6 +137,12 @@ class Tasks:
         if with_bounds not in self._compiled_steps:  # tasks share the buffers
             self._compiled_steps[with_bounds] = _compiled_steps(score, with_bounds) or self.numpy_steps
         return self._compiled_steps[with_bounds]
+
+
+def _calls_user_code(source: TokenSource) -> bool:
+    """Whether a class of the user slices the array."""
+    innermost = getattr(source, "innermost", None)
+    return isinstance(innermost, SlicedInput) and is_foreign(innermost.array)
 
 
 def _task_rows(pair_arrays: Sequence[TokenSource], dim: int, heads_per_key: int) -> int:

@@ -17,7 +17,7 @@ from ....planner.sample import Expected, Sample
 from ....system.blas import single_threaded_blas_here, without_blas_threads
 from ....system.maps import keep_freed_heap
 from ....system.ordered import in_order, threads_for
-from ...exact import finite, lse_sum_errors
+from ...exact import LONG_PAIRS, finite, lse_sum_errors
 from ...float_limits import truncation_error
 from .block_values import Block, BlockValues, KeyBlocks, NeedsBounds
 from .negligible import first_cutoffs
@@ -135,5 +135,7 @@ def _threads(tasks: Tasks, blocks: KeyBlocks) -> int:
     seen = blocks.pairs.seen
     pairs = tasks.estimated_pairs(blocks.pairs) + _READING_ROWS * len(tasks) * sum(map(len, seen.runs))
     if pairs < _THREAD_PAIRS or seen.longest_run < MIN_THREAD_TOKENS:
+        return 1
+    if tasks.calls_user_code and tasks.estimated_pairs(blocks.pairs) < LONG_PAIRS:  # it may be bound to its thread
         return 1
     return threads_for(blocks.block_bytes // 2)  # of two blocks in flight, one is computed
