@@ -122,6 +122,7 @@ def test_order_runs_and_pairs_do_not_depend_on_the_budget(found, monkeypatch, se
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 2)
     monkeypatch.setattr("cqsa_arrays.calls.first_pass.SYMMETRIC_BREAK_EVEN", 2)
     monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.gains_nothing_by_sorting", False)
+    monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.has_only_series", False)
     in_memory = cqsa.attention(*inputs, **arguments, options=options)
     spill(monkeypatch, int(2 ** rng.uniform(11, 16)), 48 * int(rng.integers(1, 9)))
     in_files = cqsa.attention(*inputs, **arguments, options=options)
@@ -333,6 +334,7 @@ def test_a_verdict_without_room_for_a_plan_moves_to_files_and_shortens_its_strip
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 2)
     monkeypatch.setattr("cqsa_arrays.calls.first_pass.SYMMETRIC_BREAK_EVEN", 2)
     monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.gains_nothing_by_sorting", False)
+    monkeypatch.setattr("cqsa_arrays.skipping.sortability.Sortability.has_only_series", False)
     expected = cqsa.attention(*inputs, **arguments)
     with_verdict = skipping.with_verdict
     accepted = []
