@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import NamedTuple
 
+from ..system.caches import lazy_attribute
 from .first_pass import RESERVED_SHARE
 from .inputs.reading import Resources
 from .search.boxes import Tree
@@ -131,7 +132,7 @@ class Account:
         segments = self.inputs.segments
         return self.room.may_spill and not (segments is not None and segments.are_inverse)
 
-    @property
+    @lazy_attribute
     def spill(self) -> Spill:
         """The lowest level that fits. Values need half of the room to pass through their files."""
         if self.room.spills_all:
@@ -142,7 +143,7 @@ class Account:
             return Spill.POINTS
         return Spill.VALUES
 
-    @property
+    @lazy_attribute
     def held_bytes(self) -> int:
         """The memory of the orders and of the sorted inputs."""
         return bytes_in_memory(self._terms(self.spill))
@@ -164,7 +165,7 @@ class Account:
     def _rows(self) -> int:
         return len(self.inputs.queries.heads) * self.inputs.queries.tokens
 
-    @property
+    @lazy_attribute
     def _order_bytes(self) -> int:
         """The size of the orders with the sizes of their groups."""
         [orders] = (term for term in self._terms(Spill.NOTHING) if term.name == ORDERS)
@@ -201,7 +202,7 @@ class Account:
         sorting_bytes = order_bytes + max(order_bytes, tokens * inputs.keys.point_bytes) + self._segment_bytes
         return max(held_bytes, sorting_bytes) + index_bytes + inputs.visibility.size_bytes
 
-    @property
+    @lazy_attribute
     def _spare_bytes(self) -> int:
         return max(0, self.room.peak_bytes - self._peak_bytes(self.spill))
 

@@ -142,7 +142,9 @@ def test_a_kernel_matrix_with_radii_multiplies_on_the_gpu(gpu, verdicts, monkeyp
 @pytest.mark.mock_ci
 def test_a_job_of_strips_continues_on_a_gpu_and_back(gpu, verdicts, monkeypatch, tmp_path):  # noqa: F811
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(Account, "spill", property(lambda self: Spill.POINTS if self.may_spill else Spill.NOTHING))
+    monkeypatch.setattr(
+        Account, "spill", property(lambda self: Spill.POINTS if self.may_spill else Spill.NOTHING), raising=False
+    )
     monkeypatch.setattr(accounting, "strip_rows", lambda *_: 48)
     np.save("x.npy", X)
     briefly = cqsa.Options(durable=True, lanes=4, max_time=1e-9)

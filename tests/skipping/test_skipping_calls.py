@@ -339,8 +339,8 @@ def test_a_call_in_which_no_pair_matters_gives_empty_rows(verdicts, keywords):
 
 @pytest.mark.parametrize("dtype", ["float16", "float64"])
 def test_values_and_results_that_do_not_fit_are_sorted_through_files(verdicts, monkeypatch, dtype):
-    monkeypatch.setattr(Account, "spill", Spill.VALUES)
-    monkeypatch.setattr(Account, "_spare_bytes", 0)
+    monkeypatch.setattr(Account, "spill", Spill.VALUES, raising=False)
+    monkeypatch.setattr(Account, "_spare_bytes", 0, raising=False)
     monkeypatch.setattr(point_verdict, "replace", order_without_room)
     monkeypatch.setattr(Resources, "within", lambda *_: Resources(2, 1 << 13))
     x, v = (np.stack([array, array[::-1]], axis=1).astype(dtype) for array in (X, VALUES))

@@ -97,8 +97,10 @@ def spill(patch, spare_bytes, strip_rows):
         table = table_of(self, settings)
         return replace(table, tree=table.tree._replace(in_file=True), max_runs=100) if table.may_spill else table
 
-    patch.setattr(Account, "spill", property(lambda self: Spill.POINTS if self.may_spill else Spill.VALUES))
-    patch.setattr(Account, "_spare_bytes", spare_bytes)
+    patch.setattr(
+        Account, "spill", property(lambda self: Spill.POINTS if self.may_spill else Spill.VALUES), raising=False
+    )
+    patch.setattr(Account, "_spare_bytes", spare_bytes, raising=False)
     patch.setattr(Account, "table", table)
     patch.setattr(accounting, "strip_rows", lambda *_: strip_rows)
 
