@@ -23,6 +23,7 @@ from ..scoring.scores.score import Distance
 from ..storage import ArraySink, Output, OutputFile, Sink
 from ..storage.sources.inputs import MASKS, PAIRS, Inputs
 from ..storage.sources.stacked_heads import StackedHeads, stacked_shape
+from .first_pass import is_large
 from .out_arrays import disk_targets, given_arrays
 from .request import Job, Pass
 
@@ -46,13 +47,14 @@ def as_searched[P: Pass](checked: P, record: JobRecord | None = None) -> P:
 
 
 def has_short_heads(checked: Pass) -> bool:
-    """Whether a search for near points would be much faster with stacked heads. This looks only at shapes."""
+    """Whether stacked heads would have a search for near points, and a much faster one. This looks only at shapes."""
     if not isinstance(checked.attention.score, Distance) or checked.attention.bias is not None:
         return False
     _, heads, queries, _ = checked.inputs.q.shape
     _, key_heads, keys, _ = checked.inputs.k.shape
     shared_tokens = keys + HEAD_OVERHEAD_TOKENS
-    return queries + shared_tokens >= MIN_GAIN * (queries + shared_tokens * key_heads / heads)
+    gains = queries + shared_tokens >= MIN_GAIN * (queries + shared_tokens * key_heads / heads)
+    return gains and is_large(with_stacked_heads(checked))
 
 
 def why_not_stacked(checked: Pass) -> str:

@@ -18,7 +18,7 @@ from ..system.units import counted, format_seconds
 from ..system.wording import Choice
 from .first_pass import first_pass_at_best, first_pass_of, is_large
 from .prepare import wait_for_inputs
-from .rasters import as_searched, has_short_heads, why_not_stacked, with_stacked_heads
+from .rasters import as_searched, has_short_heads, why_not_stacked
 from .request import Job, LongCall, Pass
 
 logger = logging.getLogger("cqsa_arrays")
@@ -95,7 +95,7 @@ def _may_lose_by_short_heads(checked: Pass) -> bool:
         return False
     pairs = visible_pairs(checked.attention.mask, *checked.inputs.lengths.values())
     flops = pairs * pair_flops(checked.attention.score, checked.inputs.q.shape[3], 0)
-    return flops > SHORT_HEADS_FLOPS and is_large(with_stacked_heads(checked))
+    return flops > SHORT_HEADS_FLOPS
 
 
 def warn_of_short_heads(job: Job) -> None:

@@ -269,3 +269,14 @@ def test_only_a_narrow_kernel_gets_the_warning(caplog, bandwidth, warns):
     k = rng.random((30_000, 2), np.float32)
     cqsa.log_sum_exp(q, k, score=cqsa.gaussian(bandwidth), mask=~cqsa.window(0, 0), device="cpu")
     assert ("reshaped to (30000, 2)" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("out", [None, "out.h5"])
+def test_small_sets_of_points_do_not_pay_for_a_look_at_the_mask_of_each(monkeypatch, out):
+    monkeypatch.setattr(rasters, "_depends_on_rows", lambda *_: pytest.fail("a loop over the batch"))
+    rng = np.random.default_rng(7)
+    q = rng.random((50, 4, 8, 2))
+    k = rng.random((50, 1, 16, 2))
+    mask = cqsa.lengths(rng.integers(1, 17, 50))
+    found = cqsa.attention(q, k, np.ones_like(k), score=cqsa.gaussian(0.3), mask=mask, out=out)
+    np.testing.assert_allclose(found[...], 1)
