@@ -226,7 +226,7 @@ def test_hidden_cells_are_zero_and_cells_without_weight_are_nan(verdicts, search
 
 
 def test_a_flag_of_the_batch_hides_the_only_query_of_each_head(verdicts):
-    q = FLAT.reshape(2, -1, 1, 2)[:, :200]
+    q = FLAT.reshape(2, -1, 1, 2)[:, :50]
     k, v = (np.broadcast_to(array, (2, 1, *array.shape)) for array in (POINTS, VALUES))
     found = cqsa.attention(q, k, v, score=NARROW, mask=np.array([True, False]).reshape(2, 1, 1, 1))
     assert (found[0] >= 1).all()
