@@ -28,7 +28,7 @@ def billion() -> str:
     linear_job = FinishedJob(linear["until the kill s"] + linear["resumed s"], linear["peak MiB"], linear["verify s"])
 
     def row(result: str, label: str, job: FinishedJob) -> Row:
-        return Row(result, label, duration(job.seconds, 2), f"{job.peak_mib} MiB", duration(job.verify_s, 2))
+        return Row(result, label, duration(job.seconds, 2), f"{job.peak_mib} MiB")
 
     def commands_row(result: str, output: str, label: str) -> Row:
         return row(result, label, finished_job(result, output))
@@ -52,9 +52,9 @@ def billion() -> str:
         commands_row("billion_finished", "few.h5", "16 queries against 2<sup>30</sup> keys"),
         row("linear_attention_job", f"Causal linear attention over {tokens}, killed and resumed", linear_job),
         commands_row("skipping_alibi", "out.h5", f"Causal ALiBi (slope 1/4) over {tokens}, killed and resumed"),
-        Row("billion_finished", "For comparison, only reading the file of 16 GiB", reading_time, None, None),
+        Row("billion_finished", "For comparison, only reading the file of 16 GiB", reading_time, None),
     ]
-    return table(("Job", "Time", "Peak memory", "Time of `cqsa verify`"), rows)
+    return table(("Job", "Time", "Peak memory"), rows)
 
 
 def rate_rows() -> Iterator[Row]:
