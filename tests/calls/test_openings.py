@@ -242,7 +242,7 @@ def test_verify_and_compare_do_not_lock_contiguous_files_while_they_read(monkeyp
         seen[name] = []
         monkeypatch.setattr(owner, name, lambda *a, **k: seen[name].append(open_files()) or real(*a, **k))
 
-    watch(Computation, "expected")
+    watch(Computation, "_sample")  # of either reference
     watch(OutputPair, "differences")
     watch(arrays, "_compare_blocks")
     assert cqsa.verify("out.h5").passed
