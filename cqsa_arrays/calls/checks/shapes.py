@@ -66,7 +66,7 @@ def _check_lengths(request: Request, inputs: Inputs, name: str, given_shape: tup
     elif "v" in inputs.named:
         remedy = "Split the vectors if they are joined heads, or project q and k to fewer dimensions."
     if len(given_shape) == 2 and source.shape[TOKENS] <= max_dim:
-        is_list = isinstance(request.argument(name).given, (list, tuple))  # it has no .T
+        is_list = request.argument(name).is_list  # it has no .T
         remedy += f" {joining_advice(name)}" if is_list else transposing_hint(source, name)
     sentence = f"its vectors have length {dim}, but the limit is {max_dim} (shape {given_shape})"
     raise ArgumentError(name, _length_text(DIM, dim), f"a length of at most {max_dim}", remedy, sentence=sentence)

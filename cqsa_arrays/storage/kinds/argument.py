@@ -188,7 +188,7 @@ class Argument:
         """Its unit, if it has one. A list may have several."""
         if self.is_numpy or isinstance(self.given, Real):
             return []
-        if isinstance(self.given, (list, tuple)):
+        if self.is_list:
             return distinct_units(map(unit_of, nested_arrays(self.given)))
         with NETCDF_LOCK:
             return distinct_units([unit_of(self.given)])
@@ -237,6 +237,11 @@ class Argument:
     def is_numpy(self) -> bool:
         """Whether it is an array of NumPy, and of no subclass."""
         return type(self.given) is np.ndarray
+
+    @property
+    def is_list(self) -> bool:
+        """Whether it was given as a list or a tuple."""
+        return isinstance(self.given, (list, tuple))
 
     @property
     def takes_numpy_indices(self) -> bool:
