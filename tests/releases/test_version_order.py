@@ -5,7 +5,7 @@ import pytest
 from cqsa_arrays.system.earlier_releases import NO_QUIRKS, Quirks
 
 
-@pytest.mark.parametrize("version", ["0.12.0", "0.70.0", "0.80.1", "0.100.0", "1.0.0", "10.1.0"])
+@pytest.mark.parametrize("version", ["0.13.0", "0.70.0", "0.80.1", "0.100.0", "1.0.0", "10.1.0"])
 def test_later_versions_have_no_quirks_of_earlier_ones(version):
     assert Quirks.of_version(version) == NO_QUIRKS
     assert Quirks.of_output({"creator": f"cqsa_arrays {version}"}) == NO_QUIRKS
