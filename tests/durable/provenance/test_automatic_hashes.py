@@ -257,7 +257,8 @@ def test_a_store_whose_chunks_no_commit_lists_is_compared_at_the_end(monkeypatch
     ],
 )
 def test_what_is_cheap(shape, window, device, is_cheap):
-    x = np.broadcast_to(np.zeros(shape[-1], "f4"), shape)
+    # It takes little memory, but is no broadcast view, whose hash would be cheap.
+    x = np.lib.stride_tricks.as_strided(np.zeros(sum(shape), "f4"), shape, (4, 4, 4), writeable=False)
     mask = None if window is None else cqsa.window(window, window)
     request = attention_request(q=x, k=x, v=x, mask=mask, out="out.h5", device="cpu", dry_run=True)
     with prepared(request) as job:
