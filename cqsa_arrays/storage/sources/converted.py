@@ -69,6 +69,9 @@ class ConvertedSource(WrappedSource, TokenSource):
         self.original.use_large_reads(has_room=has_room)
         self.held_bytes += self.original.held_bytes
         self._grid = self._new_grid(self.cell, has_room=has_room)
+        how_read = self.original.description.replace(USED_IN_PLACE, COPIED)  # it may now name its chunks
+        self.description = self.description.replace(self._how_read, how_read, 1)
+        self._how_read = how_read
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """That of the original. Rounding also needs a box of float64, and a flag for each of its elements."""
