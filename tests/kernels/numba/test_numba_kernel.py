@@ -216,7 +216,7 @@ def test_a_job_keeps_its_kernel_and_its_bits(files, capsys):
     np.testing.assert_array_equal(out[...], cqsa.open("whole.h5:/out")[...])
 
 
-def test_numpy_verifies_the_loops_and_the_loops_verify_the_vector_kernel(files, monkeypatch):
+def test_numpy_verifies_both_the_loops_and_the_vector_kernel(files, monkeypatch):
     products = loops.products
     loops.load()
     cqsa.attention(*INPUTS, out="vector.h5")
@@ -224,7 +224,7 @@ def test_numpy_verifies_the_loops_and_the_loops_verify_the_vector_kernel(files, 
     monkeypatch.setattr(loops, "products", lambda queries, *others: products(1.1 * queries, *others))
     cqsa.attention(*INPUTS, out="wrong.h5", options=NUMBA)
     verdicts = [cqsa.verify(f"{name}.h5", rows=8).verdict for name in ("right", "wrong", "vector")]
-    assert verdicts == ["passed", "failed", "failed"]
+    assert verdicts == ["passed", "failed", "passed"]
     assert not cqsa.verify(cqsa.attention(Q, K, V, options=NUMBA), Q, K, V, options=NUMBA, rows=8).passed
 
 
