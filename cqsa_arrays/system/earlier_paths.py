@@ -45,6 +45,7 @@ MOVED = {
     "scoring.masks": "scoring.masking.intervals",
     "scoring.score": "scoring.scores.score",
     "scoring.visible": "scoring.masking.visible",
+    "skipping.strips": "skipping.search.strips",
     "storage.coordinates.variable": "storage.metadata.coordinate_variable",
     "storage.disk_array": "storage.opening.disk_array",
     "storage.hdf5": "storage.opening.disk_array",
