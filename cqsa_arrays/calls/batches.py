@@ -16,7 +16,7 @@ from ..storage.sources.inputs import NamedShapes
 from ..storage.writing.targets import DiskTarget
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize, to_host
-from .advice import refuse_causal_bias
+from .advice.refused_arguments import refuse_causal_bias
 from .masks import checked_mask, with_arrays
 from .masks import given_arrays as given_mask_arrays
 from .out_arrays import array_of, given_arrays

@@ -24,7 +24,7 @@ from ..storage import Argument, Layout, LazyArray, TokenSource, as_array, conver
 from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
-from .advice import (
+from .advice.refused_arguments import (
     broadcast_advice,
     float_mask_advice,
     refuse_causal_bias,

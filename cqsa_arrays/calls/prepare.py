@@ -26,10 +26,11 @@ from ..system.gpu_scope import gpu_scope
 from ..system.units import counted
 from ..system.wording import Choice, Named
 from . import arguments
+from .advice.chunks import with_chunk_advice
+from .advice.missing_values import must_count_empty_rows
 from .checks.distance_units import with_checked_units
 from .checks.misread_values import refuse_misread_values
 from .checks.shapes import order_advice, query_order_advice
-from .chunk_advice import with_chunk_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .destinations import checked_outputs, describe_result
 from .disk_space import limit_caches
@@ -37,7 +38,6 @@ from .empty_rows import with_empty_rows
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
 from .large_reads import plan_with_large_reads, with_reads
-from .missing_values import must_count_empty_rows
 from .netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
 from .open_inputs import open_inputs
 from .options import DEFAULTS

@@ -13,8 +13,8 @@ from dataclasses import replace
 from string import digits
 from typing import Any, NamedTuple
 
+from ..calls.advice.missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from ..calls.destinations import stored_results
-from ..calls.missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from ..calls.options import Options
 from ..calls.passes import arrays_by_role
 from ..calls.request import Request

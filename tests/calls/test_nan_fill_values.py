@@ -14,7 +14,7 @@ from support.command_line import run_command
 from support.ray_stand_in import Ray
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import missing_values
+from cqsa_arrays.calls.advice import missing_values
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.distributed import attend
 from cqsa_arrays.durable import Share

@@ -11,7 +11,8 @@ from support.cases.skipping_cases import FORMULAS, skipped
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls import rasters, skipping_warning
+from cqsa_arrays.calls import rasters
+from cqsa_arrays.calls.advice import skipping_warning
 from cqsa_arrays.calls.passes import planned_passes
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping import sortability

@@ -9,7 +9,8 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.calls import skipping, skipping_warning
+from cqsa_arrays.calls import skipping
+from cqsa_arrays.calls.advice import skipping_warning
 from cqsa_arrays.skipping.inputs.scratch import ScratchFile
 from cqsa_arrays.skipping.point_pass import PointPass
 from cqsa_arrays.skipping.sort.restoring import Order

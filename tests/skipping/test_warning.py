@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import skipping_warning
+from cqsa_arrays.calls.advice import skipping_warning
 from cqsa_arrays.skipping import forecast
 from cqsa_arrays.skipping.point_search import PointSearch
 from cqsa_arrays.skipping.search.search_settings import CPU_LEAF

@@ -10,7 +10,7 @@ import pytest
 from support.cases.input_formats import INPUTS
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.missing_values import is_finite
+from cqsa_arrays.calls.advice.missing_values import is_finite
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import converted, describe_argument
 from cqsa_arrays.storage.integrity.content import full_hash, sampled_hash, spread_hash

@@ -12,7 +12,7 @@ import pytest
 from support.systems import IS_WINDOWS
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls.gap_advice import FILL_ADVICE
+from cqsa_arrays.calls.advice.gaps import FILL_ADVICE
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.spelling import message_for, spelling_of
 from cqsa_arrays.storage.grids.missing import CHANNELS_ADVICE

@@ -17,7 +17,7 @@ from ...storage.metadata.unit_names import split_origin
 from ...storage.parts.bounds import with_unit_of_bounds
 from ...system.earlier_releases import misread_job_error
 from ...system.errors import ArgumentError
-from ..advice import refuse_uncalled
+from ..advice.refused_arguments import refuse_uncalled
 from ..request import Request, earlier_job
 
 logger = logging.getLogger("cqsa_arrays")

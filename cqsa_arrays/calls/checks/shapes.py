@@ -10,8 +10,8 @@ from ...storage.kinds.memory import joining_advice
 from ...system.errors import ArgumentError
 from ...system.units import counted
 from ...system.wording import Choice, Phrase, joined_words
-from ..advice import indexable, shape_advice, shared_axis_advice, transposing_hint
-from ..field_advice import field_advice
+from ..advice.fields import field_advice
+from ..advice.refused_arguments import indexable, shape_advice, shared_axis_advice, transposing_hint
 from ..request import Request
 
 BATCH, HEADS, TOKENS, DIM = range(4)

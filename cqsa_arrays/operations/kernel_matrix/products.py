@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ...calls.advice.missing_values import is_finite
+from ...calls.advice.score_faults import nan_score_advice
 from ...calls.arguments import compute_dtype, resolve_budget
-from ...calls.missing_values import is_finite
 from ...calls.placement import may_leave_gpu
 from ...calls.prepare import wait_for_inputs
 from ...calls.request import LongCall, Pass
-from ...calls.score_faults import nan_score_advice
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
 from ...skipping.inputs.scratch import closing_files_on_error

@@ -11,7 +11,7 @@ from support.fresh_process import in_fresh_process
 from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import missing_values
+from cqsa_arrays.calls.advice import missing_values
 
 TOKENS = 60
 TIMES = np.arange(float(TOKENS))[:, None]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..scoring.expressions.formula import SQUARE, evaluate
-from ..scoring.expressions.tree import Node, nodes_of, tables_of, variables_of
+from ...scoring.expressions.formula import SQUARE, evaluate
+from ...scoring.expressions.tree import Node, nodes_of, tables_of, variables_of
 
 # Squared distances at which a formula is tried: 0, and then steps of about 7 %.
 _SQUARES = np.append(0.0, np.geomspace(1e-30, 1e30, 2001))

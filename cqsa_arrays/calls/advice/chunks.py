@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from ..engine import Inputs
-from ..planner.memory_table import READER_THREADS
-from ..storage import TokenSource, unconverted
-from ..storage.base.chunk_grid import ChunkGrid
-from ..storage.grids.source import PatchSource
-from ..system.errors import BudgetError
-from ..system.units import format_bytes
-from .grids import has_patches
+from ...engine import Inputs
+from ...planner.memory_table import READER_THREADS
+from ...storage import TokenSource, unconverted
+from ...storage.base.chunk_grid import ChunkGrid
+from ...storage.grids.source import PatchSource
+from ...system.errors import BudgetError
+from ...system.units import format_bytes
+from ..grids import has_patches
 
 # Chunks are named if copies without them would save at least this share of the smallest budget.
 MIN_SHARE = 0.25

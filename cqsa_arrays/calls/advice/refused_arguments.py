@@ -11,19 +11,19 @@ from typing import Any
 
 import numpy as np
 
-from ..engine import Inputs
-from ..scoring.expressions.tree import Table
-from ..scoring.masking.base import Mask
-from ..scoring.ranges import Range
-from ..scoring.scores.bias import BiasSum, DistanceBias
-from ..scoring.scores.score import Distance
-from ..storage import Argument, TokenSource
-from ..storage.base.dtype_advice import COLUMN_OF_IDS
-from ..storage.sources.pair_arrays import MIN_READ_KEYS, PairArray
-from ..system.errors import ArgumentError
-from ..system.units import counted
-from ..system.wording import type_phrase
-from .request import Request
+from ...engine import Inputs
+from ...scoring.expressions.tree import Table
+from ...scoring.masking.base import Mask
+from ...scoring.ranges import Range
+from ...scoring.scores.bias import BiasSum, DistanceBias
+from ...scoring.scores.score import Distance
+from ...storage import Argument, TokenSource
+from ...storage.base.dtype_advice import COLUMN_OF_IDS
+from ...storage.sources.pair_arrays import MIN_READ_KEYS, PairArray
+from ...system.errors import ArgumentError
+from ...system.units import counted
+from ...system.wording import type_phrase
+from ..request import Request
 
 _GAUSSIAN = "Pass cqsa.gaussian(bandwidth)."
 _LAPLACIAN = "Pass cqsa.laplacian(bandwidth)."

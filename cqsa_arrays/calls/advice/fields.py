@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from ..storage import Argument
-from ..storage.metadata.conventions import has_valid_range
-from ..system.errors import ArgumentError, CqsaError
-from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM
-from .request import Request
+from ...storage import Argument
+from ...storage.metadata.conventions import has_valid_range
+from ...system.errors import ArgumentError, CqsaError
+from ..arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM
+from ..request import Request
 
 
 def refuse_field(request: Request, error: ArgumentError) -> None:

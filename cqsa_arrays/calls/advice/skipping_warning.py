@@ -6,20 +6,20 @@ import logging
 import math
 from dataclasses import replace
 
-from ..planner.problem import visible_pairs
-from ..scoring.masking.condition import intervals_of
-from ..scoring.ranges import Range
-from ..skipping.accounting import HELD_SHARE
-from ..skipping.errors import NoRoomToRead, NoRoomToSkip, NoSkipping
-from ..skipping.first_pass import FirstPass, falls_with_distance, pair_flops
-from ..skipping.obstacles import lacking_bytes, obstacles_of
-from ..skipping.verdict import Verdict
-from ..system.units import counted, format_seconds
-from ..system.wording import Choice
-from .first_pass import first_pass_at_best, first_pass_of, is_large
-from .prepare import wait_for_inputs
-from .rasters import as_searched, has_short_heads, why_not_stacked
-from .request import Job, LongCall, Pass
+from ...planner.problem import visible_pairs
+from ...scoring.masking.condition import intervals_of
+from ...scoring.ranges import Range
+from ...skipping.accounting import HELD_SHARE
+from ...skipping.errors import NoRoomToRead, NoRoomToSkip, NoSkipping
+from ...skipping.first_pass import FirstPass, falls_with_distance, pair_flops
+from ...skipping.obstacles import lacking_bytes, obstacles_of
+from ...skipping.verdict import Verdict
+from ...system.units import counted, format_seconds
+from ...system.wording import Choice
+from ..first_pass import first_pass_at_best, first_pass_of, is_large
+from ..prepare import wait_for_inputs
+from ..rasters import as_searched, has_short_heads, why_not_stacked
+from ..request import Job, LongCall, Pass
 
 logger = logging.getLogger("cqsa_arrays")
 # Shorter calls get no warning.

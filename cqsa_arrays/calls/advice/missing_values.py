@@ -18,29 +18,29 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..engine.hidden_queries import HiddenRows
-from ..engine.missing_rows import missing_queries
-from ..planner.protocols import Blocked, Scored
-from ..scoring.masking.intervals import Full
-from ..scoring.ranges import Range
-from ..storage import Argument, DiskArray, Layout, TokenSource, dataset_in, describe_argument, is_on_gpu
-from ..storage.base.chunk_grid import ChunkGrid
-from ..storage.base.layout import Shape4
-from ..storage.boxes.nan_search import has_more_nan
-from ..storage.grids.naming import cell_text, grid_dimensions
-from ..storage.grids.source import patches_in
-from ..storage.libraries.key_vectors import along_keys, has_key_pieces
-from ..storage.libraries.sliced import SlicedInput, SlicedSource
-from ..storage.metadata.encoding import Encoding
-from ..storage.sources.converted import DecodedSource
-from ..storage.sources.inputs import MASKS
-from ..storage.sources.stored_array import JOINED
-from ..system.errors import CqsaError
-from .arguments import max_threads
-from .gap_advice import FILL_ADVICE, REPLACE_ADVICE, GapPattern, KeyGaps, gap_advice
-from .grids import has_same_cells
-from .options import Options
-from .request import Pass
+from ...engine.hidden_queries import HiddenRows
+from ...engine.missing_rows import missing_queries
+from ...planner.protocols import Blocked, Scored
+from ...scoring.masking.intervals import Full
+from ...scoring.ranges import Range
+from ...storage import Argument, DiskArray, Layout, TokenSource, dataset_in, describe_argument, is_on_gpu
+from ...storage.base.chunk_grid import ChunkGrid
+from ...storage.base.layout import Shape4
+from ...storage.boxes.nan_search import has_more_nan
+from ...storage.grids.naming import cell_text, grid_dimensions
+from ...storage.grids.source import patches_in
+from ...storage.libraries.key_vectors import along_keys, has_key_pieces
+from ...storage.libraries.sliced import SlicedInput, SlicedSource
+from ...storage.metadata.encoding import Encoding
+from ...storage.sources.converted import DecodedSource
+from ...storage.sources.inputs import MASKS
+from ...storage.sources.stored_array import JOINED
+from ...system.errors import CqsaError
+from ..arguments import max_threads
+from ..grids import has_same_cells
+from ..options import Options
+from ..request import Pass
+from .gaps import FILL_ADVICE, REPLACE_ADVICE, GapPattern, KeyGaps, gap_advice
 from .score_faults import nan_score_advice
 
 logger = logging.getLogger("cqsa_arrays")
