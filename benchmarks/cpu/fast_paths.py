@@ -27,7 +27,8 @@ import numpy as np
 import cqsa_arrays as cqsa
 from benchmarks.report import machine, store, table
 from cqsa_arrays import masks
-from cqsa_arrays.calls import call_cache, whole_call
+from cqsa_arrays.calls import whole_call
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking import tables
 from cqsa_arrays.system.caches import clear_plan_caches

@@ -32,7 +32,8 @@ from benchmarks.gpu.fast_path_cases import CASES, Case
 from benchmarks.gpu.preparation import compile_kernels
 from benchmarks.gpu.timing import Call, take_turn
 from benchmarks.report import ROOT, machine, store, table
-from cqsa_arrays.calls import call_cache, whole_call
+from cqsa_arrays.calls import whole_call
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.kernels.cuda import cubin
 from cqsa_arrays.kernels.cuda.failures import failures_on, has_used_substitute
 from cqsa_arrays.system.caches import clear_plan_caches

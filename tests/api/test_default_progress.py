@@ -13,7 +13,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run, whole_call
-from cqsa_arrays.calls.call_cache import _CALLS
+from cqsa_arrays.calls.cached.call_cache import _CALLS
 from cqsa_arrays.distributed import supervision
 from cqsa_arrays.engine import progress
 

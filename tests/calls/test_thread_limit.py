@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import arguments, call_cache
+from cqsa_arrays.calls import arguments
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention
 
 X = np.zeros((12_000, 64), "float32")

@@ -17,7 +17,8 @@ from support.whole_calls import (
 )
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, run
+from cqsa_arrays.calls import run
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.engine import whole_step
 from cqsa_arrays.system.maps import heap_bytes
 

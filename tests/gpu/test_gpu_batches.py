@@ -7,7 +7,8 @@ from support import mock_cuda
 from support.cases.gpu_cases import assert_close, assert_lse_close, exact, qkv
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, whole_call
+from cqsa_arrays.calls import whole_call
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.planner import launches
 
 cupy = pytest.importorskip("cupy")

@@ -18,7 +18,8 @@ from support.command_line import restored_handlers
 from support.mock_cuda.devices import device_at
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, placement
+from cqsa_arrays.calls import placement
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.calls.resumable import work
 from cqsa_arrays.cli import main
 from cqsa_arrays.system import devices, workers

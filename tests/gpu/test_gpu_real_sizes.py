@@ -13,7 +13,7 @@ from support.mock_cuda import linking, memory
 from support.python_calls import python_calls
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.calls.run import plan_call
 from cqsa_arrays.engine import executor
 from cqsa_arrays.engine.pace import Pace

@@ -8,7 +8,8 @@ from unittest import mock
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, run, whole_call
+from cqsa_arrays.calls import run, whole_call
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.system.caches import clear_plan_caches
 from support.whole_calls import arrays_of
 

@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 
 from ...calls.arguments import checked_flag, shown
 from ...calls.batches import merged_batches
-from ...calls.call_cache import cached_check
+from ...calls.cached.call_cache import cached_check
 from ...calls.masks import checked_mask
 from ...calls.open_inputs import open_inputs
 from ...calls.options import DEFAULTS, Options

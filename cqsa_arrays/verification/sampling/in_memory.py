@@ -13,7 +13,7 @@ import numpy as np
 
 from ... import api
 from ...calls.batches import merged_batches
-from ...calls.call_cache import release_long_tables
+from ...calls.cached.call_cache import release_long_tables
 from ...calls.checks.result_labels import check_result_labels
 from ...calls.cpu_kernel import with_cpu_kernel
 from ...calls.large_integers import centred, has_large_integers

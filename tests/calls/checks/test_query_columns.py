@@ -12,7 +12,7 @@ from support.cases.dense import assert_close
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache
+from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.calls.checks import likely_mistakes
 from cqsa_arrays.scoring.masking.condition import as_mask
 

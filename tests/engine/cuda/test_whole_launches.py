@@ -6,7 +6,8 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 from support.whole_calls import PlannedError, as_whole, assert_same_both_ways, assert_whole_plan_fits, random_call
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, whole_call
+from cqsa_arrays.calls import whole_call
+from cqsa_arrays.calls.cached import call_cache
 
 
 @pytest.fixture

@@ -14,35 +14,35 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from ..engine.whole_step import HostStep
-from ..planner.protocols import Scored
-from ..planner.reduction import Reduction
-from ..planner.whole_plan import HasWholeKernel
-from ..scoring.attention import Attention
-from ..scoring.expressions.long_tables import has_long_tables
-from ..scoring.expressions.tree import nodes_of, tables_of
-from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition
-from ..scoring.masking.intervals import Full, Pieces
-from ..scoring.scores.score import Score
-from ..storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
-from ..storage.sources.centred import is_wide_integer
-from ..storage.sources.converted import RepeatedHeads
-from ..storage.sources.device import with_usual_strides
-from ..storage.sources.inputs import PAIRS, Inputs
-from ..storage.sources.source import MemorySource
-from ..system.addresses import address_of
-from ..system.caches import clear_plan_caches
-from ..system.devices import MIN_GPU_FLOPS, Gpu
+from ...engine.whole_step import HostStep
+from ...planner.protocols import Scored
+from ...planner.reduction import Reduction
+from ...planner.whole_plan import HasWholeKernel
+from ...scoring.attention import Attention
+from ...scoring.expressions.long_tables import has_long_tables
+from ...scoring.expressions.tree import nodes_of, tables_of
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import Condition
+from ...scoring.masking.intervals import Full, Pieces
+from ...scoring.scores.score import Score
+from ...storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
+from ...storage.sources.centred import is_wide_integer
+from ...storage.sources.converted import RepeatedHeads
+from ...storage.sources.device import with_usual_strides
+from ...storage.sources.inputs import PAIRS, Inputs
+from ...storage.sources.source import MemorySource
+from ...system.addresses import address_of
+from ...system.caches import clear_plan_caches
+from ...system.devices import MIN_GPU_FLOPS, Gpu
+from ..empty_rows import with_empty_rows
+from ..large_integers import has_large_integers
+from ..masks import is_column, refuse_missing_batch, resolve_mask
+from ..rasters import as_searched
+from ..request import Pass, Request, Scoring
+from ..scores import checked_bias, has_large_bias
+from ..skipping import possible_first_pass
+from ..whole_call import InputKey, WholeCall, WholeStep, attention_kernel, hidden_queries
 from .call_key import CallDescription, LoopKey, describe_call
-from .empty_rows import with_empty_rows
-from .large_integers import has_large_integers
-from .masks import is_column, refuse_missing_batch, resolve_mask
-from .rasters import as_searched
-from .request import Pass, Request, Scoring
-from .scores import checked_bias, has_large_bias
-from .skipping import possible_first_pass
-from .whole_call import InputKey, WholeCall, WholeStep, attention_kernel, hidden_queries
 
 # The entries of one loop, and of all. A full cache is emptied.
 MAX_STEPS = 64

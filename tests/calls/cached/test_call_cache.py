@@ -12,8 +12,9 @@ from support.requests import attention_request
 from support.whole_calls import by_executor, described
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, run, whole_call
-from cqsa_arrays.calls.call_key import describe_call
+from cqsa_arrays.calls import run, whole_call
+from cqsa_arrays.calls.cached import call_cache
+from cqsa_arrays.calls.cached.call_key import describe_call
 from cqsa_arrays.calls.request import NO_STATE, Request
 from cqsa_arrays.scoring.masking.head_masks import HeadMasks
 

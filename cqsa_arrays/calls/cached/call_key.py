@@ -15,21 +15,21 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..planner import MASKS
-from ..planner.reduction import Reduction
-from ..planner.whole_plan import HasWholeKernel
-from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition, GivenArray, causal_offsets
-from ..scoring.masking.intervals import Causal, Full, Window
-from ..scoring.scores.score import Distance
-from ..storage import SUPPORTED, Argument, Layout, as_array, describe_argument
-from ..storage.kinds.memory import is_plain
-from ..storage.libraries.host import base_memmap, is_mapped
-from ..system.addresses import address_of, address_range, ranges_overlap
-from ..system.gpu_scope import is_cupy
-from ..system.limits import processors, thread_limit
-from .options import DEFAULTS
-from .request import NO_STATE, Request, describe_arguments
+from ...planner import MASKS
+from ...planner.reduction import Reduction
+from ...planner.whole_plan import HasWholeKernel
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import Condition, GivenArray, causal_offsets
+from ...scoring.masking.intervals import Causal, Full, Window
+from ...scoring.scores.score import Distance
+from ...storage import SUPPORTED, Argument, Layout, as_array, describe_argument
+from ...storage.kinds.memory import is_plain
+from ...storage.libraries.host import base_memmap, is_mapped
+from ...system.addresses import address_of, address_range, ranges_overlap
+from ...system.gpu_scope import is_cupy
+from ...system.limits import processors, thread_limit
+from ..options import DEFAULTS
+from ..request import NO_STATE, Request, describe_arguments
 
 _DESCRIBED = frozenset({
     "reduction", "arguments", "mask", "distance_bias", "out", "options", "state", "batch_axes", "given_shapes",

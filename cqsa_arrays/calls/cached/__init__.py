@@ -1,0 +1,1 @@
+"""Repeat a small call in memory without its checks and its plan."""
