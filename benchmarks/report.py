@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import datetime
 import json
+import math
 import os
 import platform
 import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -38,6 +40,28 @@ def machine() -> dict[str, object]:
         "numpy": np.__version__,
         "cqsa_arrays": cqsa.__version__,
     }
+
+
+class Run(NamedTuple):
+    """The least processor time and wall time of a call, and its last result."""
+
+    cpu_s: float = math.inf
+    wall_s: float = math.inf
+    result: Any = None
+
+
+def best_of_turns(calls: Mapping[str, Callable[[], object]], turns: int) -> dict[str, Run]:
+    """Run the calls one after the other, ``turns`` times, so that a drifting clock rate affects all alike."""
+    runs = dict.fromkeys(calls, Run())
+    for _ in range(turns):
+        for name, call in calls.items():
+            began_cpu_s = time.process_time()
+            began_s = time.perf_counter()
+            result = call()
+            cpu_s = time.process_time() - began_cpu_s
+            wall_s = time.perf_counter() - began_s
+            runs[name] = Run(min(cpu_s, runs[name].cpu_s), min(wall_s, runs[name].wall_s), result)
+    return runs
 
 
 def table(

@@ -1,21 +1,27 @@
-"""Time attention over scattered points, from HDF5 to HDF5 within a budget, and measure its memory and scratch space.
+"""Time a call on scattered points, from HDF5 to HDF5 within a budget, and measure its memory and scratch space.
 
-    python -m benchmarks.cpu.scattered --points 1e7 --memory 64MiB --kdtree
-    python -m benchmarks.cpu.scattered --points 1e8 --memory 256MiB
-    python -m benchmarks.cpu.scattered --points 536870912 --dim 2 --memory 1GiB --kill
+The benchmarks page shows the results of these arguments, stored by ``--json benchmarks/results/NAME.json``:
+
+    scattered           --points 1e7 --memory 64MiB --kdtree
+    scattered_large     --points 1e8 --memory 256MiB
+    scattered_killed    --points 536870912 --dim 2 --memory 1GiB --kill
+    neighbours_job      --neighbours 8 --points 1e7 --memory 64MiB --kill --kdtree
+    neighbours_large    --neighbours 8 --points 1e8 --memory 256MiB --kill
 
 The points are float32, in random order: 64 Gaussian clusters, and 10 % of uniform background. They are both the queries
-and the keys of a Gaussian, within whose reach the median point has about 75 others. Each has one value.
+and the keys of a Gaussian, within whose reach the median point has about 75 others. Each has one value. With
+``--neighbours``, ``top_k`` takes the place of attention.
 
-With ``--kill``, the call is a durable job. It is killed when half of its pairs are committed, verified, resumed and
-verified again. Each step runs in a process of its own, and is measured from the end of a tiny call. Scratch space is
-the most that the open files without a name take on the disk. The script needs Linux, and ``--kdtree`` needs SciPy.
+With ``--kill``, the call is a durable job. It is killed when a quarter of its pairs are committed, resumed and
+verified. Attention is also verified while it is stopped. Each step runs in a process of its own, and is measured from
+the end of a tiny call. Scratch space is the most that the open files without a name take on the disk.
+
+The script needs Linux. ``--kdtree`` needs SciPy, and for neighbours times every tree of ``benchmarks.cpu.neighbours``.
 """
 
 from __future__ import annotations
 
 import argparse
-import importlib
 import json
 import math
 import os
@@ -35,6 +41,7 @@ import numpy as np
 
 import cqsa_arrays as cqsa
 from benchmarks.cpu.billion import has_committed
+from benchmarks.cpu.neighbours import TREES, Search, installed_trees, load_tree
 from benchmarks.report import ROOT, machine, peak_mib, store, table, wait_for_peak_mib
 from cqsa_arrays.skipping.verdict import WEIGHTED_SUMS
 from cqsa_arrays.verification.partial import verify_partial
@@ -47,7 +54,7 @@ SAMPLE_POINTS = 10_000
 TINY_POINTS = 2000
 COMPILING_POINTS = 100_000  # a call of these skips, and so has the kernels of a long one
 TREE_BLOCK_POINTS = 4096
-KILL_AT_SHARE = 0.5
+POINTS_PER_CHECKPOINT_S = 10**7  # so that a job commits several times
 VERIFIED_ROWS = 16
 POINTS = "points.h5"
 OUT = "out.h5"
@@ -94,11 +101,22 @@ def write_points(path: str, count: int, dim: int) -> None:
             values[start : start + length] = clusters.random.uniform(1, 1.99, (length, 1)).astype("float32")
 
 
-def attend(path: str, out: str, memory: str, options: cqsa.Options) -> None:
+def compute(path: str, out: str, memory: str, options: cqsa.Options, neighbours: int | None) -> None:
+    points = f"{path}:/x"
+    keywords = {"out": out, "device": "cpu", "memory": memory, "options": options}
+    if neighbours:
+        cqsa.top_k(points, points, neighbours, score=cqsa.laplacian(1), **keywords)
+        return
     with h5py.File(path) as file:
         score = cqsa.gaussian(float(file.attrs["bandwidth"]))
-    points = f"{path}:/x"
-    cqsa.attention(points, points, f"{path}:/v", score=score, out=out, device="cpu", memory=memory, options=options)
+    cqsa.attention(points, points, f"{path}:/v", score=score, **keywords)
+
+
+def neighbours_by_tree(search: Search, count: int) -> None:
+    with h5py.File(POINTS) as file:
+        points = file["x"][:]
+    with h5py.File("tree.h5", "w") as file:
+        file["distances"], file["indices"] = search(points, points, count)
 
 
 def attend_by_tree() -> None:
@@ -129,19 +147,22 @@ def run_step(arguments: argparse.Namespace) -> None:
     """Make a tiny call, print what this process has used so far, and run one step."""
     step = arguments.step
     plain = cqsa.Options(threads=arguments.threads, scratch=".", overwrite=True, sync=False)
-    attend("tiny.h5", "tiny-out.h5", "64MiB", plain)
-    if step == "cKDTree":
-        importlib.import_module("scipy.spatial")
+    neighbours = arguments.neighbours
+    compute("tiny.h5", "tiny-out.h5", "64MiB", plain, neighbours)
+    search = load_tree(step) if step in TREES else None
     print(json.dumps({"cpu_s": time.process_time(), "wall_s": time.monotonic(), "peak_mib": peak_mib()}), flush=True)
     if step == "compile":
-        attend("small.h5", "small-out.h5", "64MiB", plain)
-    elif step == "attention":
-        attend(POINTS, OUT, arguments.memory, plain)
-    elif step == "cKDTree":
+        compute("small.h5", "small-out.h5", "64MiB", plain, neighbours)
+    elif step == "call":
+        compute(POINTS, OUT, arguments.memory, plain, neighbours)
+    elif search and neighbours:
+        neighbours_by_tree(search, neighbours)
+    elif search:
         attend_by_tree()
     elif step == "job":
-        durable = cqsa.Options(threads=arguments.threads, scratch=".", durable=True, checkpoint=arguments.checkpoint)
-        attend(POINTS, OUT, arguments.memory, durable)
+        checkpoint = arguments.checkpoint or min(10, arguments.points / POINTS_PER_CHECKPOINT_S)
+        durable = cqsa.Options(threads=arguments.threads, scratch=".", durable=True, checkpoint=checkpoint)
+        compute(POINTS, OUT, arguments.memory, durable, neighbours)
     elif step == "resume":
         cqsa.resume(OUT)
     else:
@@ -177,7 +198,7 @@ def measure(step: str, arguments: argparse.Namespace) -> dict[str, object]:
     def watch() -> bool:
         nonlocal scratch_bytes
         scratch_bytes = max(scratch_bytes, unnamed_bytes(process.pid))
-        return is_killed and has_committed(OUT, KILL_AT_SHARE)
+        return is_killed and has_committed(OUT)
 
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
     environment["OPENBLAS_NUM_THREADS"] = str(arguments.threads)
@@ -208,9 +229,11 @@ def rows(arguments: argparse.Namespace) -> Iterator[dict[str, object]]:
     write_points("small.h5", COMPILING_POINTS, arguments.dim)
     measure("compile", arguments)
     write_points(POINTS, arguments.points, arguments.dim)
-    steps = ["job", "verify stopped job", "resume", "verify output"] if arguments.kill else ["attention"]
+    steps = ["job", "verify stopped job", "resume", "verify output"] if arguments.kill else ["call"]
+    if arguments.kill and arguments.neighbours:
+        steps.remove("verify stopped job")
     if arguments.kdtree:
-        steps.append("cKDTree")
+        steps += installed_trees() if arguments.neighbours else ["SciPy"]
     for step in steps:
         yield measure(step, arguments)
 
@@ -221,9 +244,10 @@ def main() -> None:
     parser.add_argument("--dim", type=int, default=3)
     parser.add_argument("--memory", default="64MiB")
     parser.add_argument("--threads", type=int, default=1)
-    parser.add_argument("--kdtree", action="store_true", help="also time SciPy's cKDTree, in RAM")
+    parser.add_argument("--neighbours", type=int, metavar="N", help="find N neighbours of each point instead")
+    parser.add_argument("--kdtree", action="store_true", help="also time k-d trees, in RAM")
     parser.add_argument("--kill", action="store_true", help="a durable job that is killed, resumed and verified")
-    parser.add_argument("--checkpoint", default="10s", help="the interval of that job's commits (default: 10s)")
+    parser.add_argument("--checkpoint", help="the interval of that job's commits (default: up to 10s)")
     parser.add_argument("--directory", type=Path, default=".", help="for all files (default: the current one)")
     parser.add_argument("--json", metavar="PATH", type=os.path.abspath)
     parser.add_argument("--step", help=argparse.SUPPRESS)
@@ -235,8 +259,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=arguments.directory.resolve()) as folder, chdir(folder):
         results = table(rows(arguments))
     if arguments.json:
-        case = {"points": arguments.points, "dim": arguments.dim, "memory": arguments.memory}
-        store(arguments.json, {"machine": machine(), **case, "threads": arguments.threads, "rows": results})
+        case = {name: getattr(arguments, name) for name in ("points", "dim", "neighbours", "memory", "threads")}
+        store(arguments.json, {"machine": machine(), **case, "rows": results})
 
 
 if __name__ == "__main__":

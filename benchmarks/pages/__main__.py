@@ -11,7 +11,7 @@ import re
 import sys
 from functools import partial
 
-from benchmarks.pages import cpu_tables, file_tables, gpu_tables, summary
+from benchmarks.pages import check_tables, cpu_tables, file_tables, gpu_tables, point_tables, summary
 from benchmarks.pages.markup import caption, stored_table
 from benchmarks.pages.stored import ROOT, load
 
@@ -33,6 +33,12 @@ PARTS = {
     "kernel_matrix": cpu_tables.kernel_matrix,
     "grids": cpu_tables.grids,
     "operations": cpu_tables.operations,
+    "neighbours": point_tables.neighbours,
+    "neighbour_jobs": partial(point_tables.jobs, "neighbours_job", "neighbours_large"),
+    "scattered_jobs": partial(point_tables.jobs, "scattered", "scattered_large", "scattered_killed"),
+    "checking": check_tables.beside_numpy,
+    "verify_jobs": check_tables.beside_jobs,
+    "numba_kernel": check_tables.numba_kernel,
     "billion": file_tables.billion,
     "file_rates": file_tables.rates,
     "memory_maps": file_tables.memory_maps,

@@ -43,7 +43,7 @@ def billion() -> str:
     [bare] = (row for row in select("billion_weights") if "bare.h5" in row["step"])
     weighted = (
         "That window with a weight and a flag for each token, in 256 MiB, killed and resumed;"
-        f" on a slower machine, where the bare window takes {duration(bare['s'], 2)}"
+        f" the bare window took {duration(bare['s'], 2)} in that run"
     )
     rows = [
         commands_row("billion_voxels", "clean.h5", denoising),

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from pathlib import Path
+from statistics import median
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
@@ -31,6 +33,21 @@ def find(result: str, **values: object) -> dict:
     if len(rows) != 1:
         raise LookupError(f"{result}.json has {len(rows)} rows with {values}, not one")
     return rows[0]
+
+
+def median_row(result: str, column: str, **values: object) -> dict:
+    """Return the row with these values whose ``column`` is the median. A result has one such row for each seed."""
+    rows = sorted(select(result, **values), key=lambda row: row[column])
+    return rows[len(rows) // 2]
+
+
+def median_of_seeds(summarize: Callable[[list[float]], float], rows: list[dict], column: str) -> float:
+    """Summarize a column for each seed, and return the median. Rows without the column do not count."""
+    by_seed: dict[int, list[float]] = {}
+    for row in rows:
+        if column in row:
+            by_seed.setdefault(row["seed"], []).append(row[column])
+    return median(map(summarize, by_seed.values()))
 
 
 def hardware(result: str) -> str:

@@ -13,7 +13,7 @@ from benchmarks.pages.gpu_tables import (
     worst_speed,
 )
 from benchmarks.pages.markup import Row, duration, grid, speed, table
-from benchmarks.pages.stored import REFERENCE, find, hardware, load, processor
+from benchmarks.pages.stored import REFERENCE, find, hardware, is_like_reference, load, processor
 
 DIM = 64
 VOXELS_JOB = "Denoising 1024³ voxels from HDF5, patches of 3³ in a window of 7³"
@@ -24,11 +24,13 @@ def setup() -> str:
     """Return the machine, the commit and the versions that the figures share."""
     stored = load(REFERENCE)
     machine = stored["machine"]
+    versions = f"Python {machine['python']}, NumPy {machine['numpy']}, PyTorch {stored['torch']}"
+    if is_like_reference("top_k"):
+        versions += f", {load('top_k')['peer']}"
     return (
         f"Unless its caption says otherwise, a table was measured on {stored['date']} at commit {stored['commit']},\n"
         f"on {hardware(REFERENCE)} with {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
-        f"The software was Python {machine['python']}, "
-        f"NumPy {machine['numpy']}, PyTorch {stored['torch']}, {load('top_k')['peer']}."
+        f"That run had {versions}."
     )
 
 
@@ -74,6 +76,7 @@ def headline() -> str:
     causal = find("large_calls_cpu", call="4096 tokens, causal, float32")
     drawn = find("drawn_calls", kind="all")
     decoding = find("calls_cpu", call="decoding: one more key each call, from 512")
+    decoding_is_slower = decoding["ours, ms"] > decoding["torch, ms"]
     gradients = find("gpu_backward", call="gradients, bfloat16, D = 128, N = 32768")
     rows = [
         headline_row(
@@ -128,7 +131,7 @@ def headline() -> str:
         ),
         headline_row(
             "calls_cpu",
-            "**Slower:** decoding one token, 512 to 961 keys",
+            f"{'**Slower:** decoding' if decoding_is_slower else 'Decoding'} one token, 512 to 961 keys",
             duration(decoding["ours, ms"] / 1e3, 2),
             f"PyTorch: {duration(decoding['torch, ms'] / 1e3, 2)}",
         ),

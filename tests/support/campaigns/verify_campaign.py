@@ -1,6 +1,6 @@
 """Counts the verdicts of ``verify`` on unaltered results of uneven data, and on these results with planted errors.
 
-python -m support.campaigns.verify_campaign [--cases 2600] [--seed 0] [--save FILE] [--against FILE]
+python -m support.campaigns.verify_campaign [--cases 2600] [--seed 0] [--save FILE] [--against FILE] [--results FILE]
 
 To compare with a release, first run with its checkout in front of PYTHONPATH, and with ``--save``.
 """
@@ -107,13 +107,28 @@ def verdicts_of(number, seed=0):
         return verdicts_in_memory(case, rng)
 
 
-def table(verdicts):
-    """Return the counts for each operation, in Markdown."""
+def counted(verdicts):
+    """Count by the operation or "all", by whether the result is unaltered, and by the verdict."""
     counts = Counter()
     for number, by_error in enumerate(verdicts):
         for error, verdict in by_error.items():
             for operation in (OPERATIONS[number % len(OPERATIONS)], "all"):
                 counts[operation, error == "unaltered", verdict] += 1
+    return counts
+
+
+def totals(verdicts):
+    """Return the rows of the table on the benchmarks page."""
+    counts = counted(verdicts)
+    return [
+        {"Results": kind, **{verdict.title(): counts["all", kind == "unaltered", verdict] for verdict in VERDICTS}}
+        for kind in ("unaltered", "altered")
+    ]
+
+
+def table(verdicts):
+    """Return the counts for each operation, in Markdown."""
+    counts = counted(verdicts)
     lines = ["| operation | unaltered: passed | undetermined | failed | altered: passed | undetermined | failed |"]
     lines.append("|---" * 7 + "|")
     for operation in (*OPERATIONS, "all"):
@@ -136,6 +151,7 @@ def main():
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--save", type=Path, help="write the verdicts to this file")
     parser.add_argument("--against", type=Path, help="list the planted errors that the saved run judged more harshly")
+    parser.add_argument("--results", help="store the totals in this file, as the benchmarks do")
     arguments = parser.parse_args()
     verdicts = []
     for number in range(arguments.cases):
@@ -143,6 +159,10 @@ def main():
         if verdicts[-1]["unaltered"] == "failed":
             print(f"case {number} fails unaltered: {draw_case(number, arguments.seed)}", flush=True)
     print(table(verdicts))
+    if arguments.results:
+        from support.campaigns.campaign import store_rows  # it imports internals, which a release may lack
+
+        store_rows(arguments.results, totals(verdicts))
     if arguments.save:
         arguments.save.write_text(json.dumps(verdicts))
     if arguments.against:
