@@ -33,8 +33,8 @@ from .search.boxes import Level, Tree, boxes_of
 from .search.near_masks import near_mask
 from .search.search_settings import STORED, Settings, was_sorted_by_segments
 from .sort.clouds import ORDINARY, Cloud, SortedCloud, Tokens
+from .sort.earlier_order import first_order
 from .sort.sorted_copies import Copier
-from .sort.spatial_order import sort_in_space
 from .verdict import WINDOW, Verdict
 from .window_masks import UNBOUNDED
 from .window_pass import WindowPass, blocks_of
@@ -210,10 +210,8 @@ class _FirstPoints(PointPass):
                 points[some.slice] = read_block(side.points, head, some, side.dtype)
             far_away = np.sqrt(np.finfo(side.dtype).max)
             points[self._kinds(_StoredCloud(side, head, self.resources)) != ORDINARY] = far_away
-            entries = np.arange(side.tokens)
-            sort_in_space(entries, points, [Range(0, side.tokens)], self._factors, self.resources)
-            order[head] = entries
-            del points, entries  # free them before the arrays of the next head are allocated
+            order[head] = first_order(points, self._factors, self.resources)
+            del points  # free them before the arrays of the next head are allocated
         return order
 
     @lazy_attribute

@@ -1,188 +1,210 @@
 """Sorts the tokens of a head that does not fit in memory, into the same order as ``spatial_order.py`` does.
 
-A node that is too large is sorted by the same keys through a file. Smaller ones are loaded, and finished in memory.
+A node that is too large is split from one file into another. Smaller ones are loaded, and finished in memory.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple, cast
 
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.maps import allocate
-from ..inputs.file_arrays import Array, FileArray, Store
-from ..inputs.reading import Head, Resources, Side, read_block
-from .spatial_order import CELL, Excerpt, node_sizes, sample_stride, sort_in_space, spatial_keys, widest_axes
+from ..inputs.file_arrays import FileArray, Store, part_of
+from ..inputs.reading import Resources, Side, each_block
+from ..inputs.scratch import ScratchFile
+from .permutation import PlacedRows, permuted
+from .spatial_order import (
+    Columns,
+    SortTask,
+    Split,
+    column_bytes,
+    flipped,
+    integers_for,
+    node_size,
+    partition,
+    sample_places,
+    sort_in_space,
+    widest_axes,
+)
 
-# The memory of a token that is being sorted, besides two copies of its point: keys, indices, and room to merge them.
-SORTED_TOKEN_BYTES = 32
-# No more tokens are loaded at once, so that an interrupt waits for about a second.
+# No more tokens are loaded at once, so that an interrupt waits for less than a second.
 MAX_LOADED_TOKENS = 1 << 23
-# Small nodes are loaded together, up to this many tokens for each thread. More would leave the cache.
-THREAD_TOKENS = 1 << 17
-# A sorted batch, and a round of their merge, have only one of this many parts of the tokens that fit. Their arrays come
-# from the heap, which keeps twice its largest block after that is freed.
-BATCH_PARTS = 2
-MERGE_PARTS = 4
-MAX_MERGED_TOKENS = 1 << 19
-_LOW_HALF = (1 << 32) - 1
-_NO_KEY = np.iinfo(np.int64).max
+MIN_LOADED_TOKENS = 64
+# Each pass of a search for a median finds this many of its bits.
+PASS_BITS = 12
 
 
-class _Records(NamedTuple):
-    """The sort ``keys`` of some tokens, with the token in their low bits, and their ``points``."""
+class _FileColumns(NamedTuple):
+    """``Columns`` in a file, without a spare one."""
 
-    keys: FileArray
-    points: FileArray
+    coordinates: list[FileArray]
+    tokens: FileArray
 
     @classmethod
-    def empty(cls, side: Side, scratch: str | None) -> _Records:
+    def empty(cls, side: Side, scratch: str | None) -> _FileColumns:
         store = Store(scratch, cache_bytes=0)
-        keys = store.array((side.tokens,), np.int64)
-        points = store.array(side.points.shape[2:], side.dtype)
-        return cls(cast(FileArray, keys), cast(FileArray, points))
+        coordinates = cast(FileArray, store.array((side.points.shape[3], side.tokens), integers_for(side.dtype)))
+        tokens = cast(FileArray, store.array((side.tokens,), np.int32))
+        return cls([coordinates[axis] for axis in range(len(coordinates))], tokens)
+
+    def part(self, places: Range) -> list[FileArray]:
+        """Return some ``places`` of the coordinates, and then of the tokens."""
+        return [cast(FileArray, part_of(column, places)) for column in (*self.coordinates, self.tokens)]
+
+    def put(self, places: Range, points: np.ndarray, tokens: np.ndarray) -> None:
+        for column, numbers in zip(self.coordinates, flipped(points).T, strict=True):
+            column[places.slice] = numbers
+        self.tokens[places.slice] = tokens
 
 
-def _loaded(array: FileArray, places: Range) -> np.ndarray:
-    rows = allocate((len(places), *array.shape[1:]), array.dtype)
-    array.read_into(rows, places.start)
-    return rows
+class _Node(NamedTuple):
+    """Some places ``in_tree``, which begins at the place ``origin`` of a head, and the ``file`` with their points."""
+
+    in_tree: Range
+    origin: int
+    file: int
+
+    @property
+    def places(self) -> Range:
+        return self.in_tree.shifted(self.origin)
 
 
 class FileSorter:
-    """An ``Sorter`` that takes ``room_bytes`` of memory, and two files in ``scratch``."""
+    """A ``Sorter`` that takes ``room_bytes`` of memory, and two files in ``scratch``."""
 
-    def __init__(
-        self, side: Side, head: Head, order: Array, factors: np.ndarray, resources: Resources, room_bytes: int,
-        scratch: str | None,
-    ) -> None:  # fmt: skip
-        self._side = side
-        self._head = head
-        self._order = order
-        self._factors = factors
-        self._resources = resources
-        self._records = _Records.empty(side, scratch)
-        self._batches = _Records.empty(side, scratch)  # sorted batches, which are merged back into the records
-        self._token_mask = (1 << side.tokens.bit_length()) - 1
-        self._slice_tokens = max(1, resources.slice_bytes // max(8, side.point_bytes))
-        fitting_tokens = room_bytes // (SORTED_TOKEN_BYTES + 2 * side.point_bytes)
-        self._max_tokens = min(max(fitting_tokens, 4 * CELL), MAX_LOADED_TOKENS)
-        self.keys: Array = self._records.keys
+    def __init__(self, task: SortTask, room_bytes: int, scratch: str | None) -> None:
+        self._task = task
+        self._room_bytes = room_bytes
+        self._scratch = scratch
+        self._files = [_FileColumns.empty(task.side, scratch)]
+        self._max_tokens = min(max(room_bytes // column_bytes(task.side), MIN_LOADED_TOKENS), MAX_LOADED_TOKENS)
+        self._loaded: Columns | None = None
 
     @staticmethod
     def disk_bytes(side: Side) -> int:
         return 2 * side.tokens * (8 + side.point_bytes)
 
-    def begin(self, *, sorts_keys: bool) -> None:
-        tokens = Range(0, self._side.tokens)
-        for some in tokens.split(self._slice_tokens):
-            self._records.points[some.slice] = read_block(self._side.points, self._head, some, self._side.dtype)
-            self._resources.advance(0)
-        if sorts_keys:
-            self._sort(tokens, lambda keys, _: keys)
-        for some in tokens.split(self._slice_tokens):  # the tokens that are not sorted in space keep these places
-            self._order[some.slice] = self._records.keys[some.slice] & self._token_mask
+    def begin(self, *, has_places: bool) -> None:
+        task = self._task
+
+        def put(places: Range, points: np.ndarray, tokens: np.ndarray) -> None:
+            self._files[0].put(places, points, tokens)
+            task.order[places.slice] = tokens  # those that are not sorted in space keep these places
+
+        if has_places:
+            for places, records in self._placed_records():
+                put(places, records["point"], records["token"])
+        else:
+            task.resources.map(lambda some: put(some, task.read(some), _numbers(some)), task.slices)
+        self._files.append(_FileColumns.empty(task.side, self._scratch))
+
+    def _placed_records(self) -> Iterator[tuple[Range, np.ndarray]]:
+        """Yield the points and tokens at the places that the order holds. It is read before the first is yielded."""
+        task = self._task
+        record = np.dtype([("point", task.side.dtype, (len(task.factors),)), ("token", np.int32)])
+
+        def read(some: Range) -> PlacedRows:
+            records = np.empty((len(some), 1), record)
+            records["point"][:, 0] = task.read(some)
+            records["token"][:, 0] = _numbers(some)
+            task.resources.advance(0)
+            return PlacedRows(task.order[some.slice], records.view(np.uint8))
+
+        room_bytes = max(self._room_bytes // 2, task.resources.slice_bytes)
+        file = ScratchFile(self._scratch)
+        for places, rows in permuted(map(read, task.slices), task.side.tokens, record.itemsize, room_bytes, file):
+            for some in task.resources.slices(len(places), record.itemsize):
+                yield some.shifted(places.start), rows[some.slice].view(record)[:, 0]
+                task.resources.advance(0)
 
     def sort_in_space(self, tree: Range, groups: Sequence[Range]) -> None:
-        for group in groups:
-            self._sort_levels(tree, group, node_sizes(len(tree), len(self._factors)))
+        nodes = [_Node(group, tree.start, 0) for group in groups]
+        while nodes:
+            large_nodes = []
+            for node in nodes:
+                if len(node.in_tree) > self._max_tokens and node_size(node.in_tree, self._task.cell) > self._task.cell:
+                    large_nodes.append(node)
+                else:
+                    self._finish(node)
+            nodes = [half for halves in self._task.resources.map(self._split, large_nodes) for half in halves]
 
     def end(self) -> None:
         """The order is written already."""
 
-    def _sort_levels(self, tree: Range, places: Range, sizes: list[int]) -> None:
-        """Sort the nodes of each of the ``sizes`` within ``places``, which count from the start of the ``tree``."""
-        if not sizes:
-            return
-        loaded_tokens = min(self._max_tokens, THREAD_TOKENS * self._resources.threads)
-        for some in places.split_at_multiples(max(1, loaded_tokens // sizes[0]) * sizes[0]):
-            if len(some) <= self._max_tokens:
-                self._finish(some.shifted(tree.start), Excerpt(some.start, sizes, self._side.tokens))
-            else:
-                self._sort_node(some.shifted(tree.start))
-                self._sort_levels(tree, some, sizes[1:])
+    def _split(self, node: _Node) -> list[_Node]:
+        """Split a ``node`` into the other file, and return its halves."""
+        task = self._task
+        places = node.places
+        halves = node.in_tree.split_at_multiples(node_size(node.in_tree, task.cell) // 2)
+        sources = self._files[node.file].part(places)
+        sampled = sample_places(len(places)).tolist()
+        sample = np.array([[column[place : place + 1].item() for place in sampled] for column in sources[:-1]])
+        [axis] = widest_axes(sample.astype(sources[0].dtype)[:, None], task.factors)
+        keys = sources[axis]
+        split = _find_split(keys, len(halves[0]), sample[axis], task.resources)
+        targets = self._files[1 - node.file].part(places)
+        partition(keys, split, sources, targets, task.resources)
+        return [_Node(half, node.origin, 1 - node.file) for half in halves]
 
-    def _finish(self, places: Range, excerpt: Excerpt) -> None:
-        """Sort all remaining levels of some ``places`` in memory, and write their order."""
-        slices = Range(0, len(places)).split(self._slice_tokens)
-        # Number the loaded points as their tokens ascend, so that these numbers break ties in the same way.
-        tokens = _loaded(self._records.keys, places)
-        for some in slices:
-            tokens[some.slice] = (tokens[some.slice] & self._token_mask) << 32 | np.arange(some.start, some.stop)
-        tokens.sort()
-        stored_points = _loaded(self._records.points, places)
-        points = allocate(stored_points.shape, stored_points.dtype)
-        entries = allocate(len(places), np.int64)
-        for some in slices:
-            loaded_places = tokens[some.slice] & _LOW_HALF
-            points[some.slice] = stored_points.take(loaded_places, axis=0)
-            entries[loaded_places] = np.arange(some.start, some.stop)
-        del stored_points
+    def _finish(self, node: _Node) -> None:
+        """Sort all remaining levels of a ``node`` in memory, and write its order."""
+        task = self._task
+        if self._loaded is None:
+            self._loaded = Columns.empty(self._max_tokens, len(task.factors), task.side.dtype)
+        for places in node.places.split(self._max_tokens):  # only a cell can be larger
+            columns = self._loaded.part(Range(0, len(places)))
+            pairs = zip(self._files[node.file].part(places), (*columns.coordinates, columns.tokens), strict=True)
+            task.resources.map(lambda pair: pair[0].read_into(pair[1], 0), pairs)
+            in_tree = places.shifted(-node.origin)
+            sort_in_space(columns, in_tree.start, [in_tree], task.factors, task.cell, task.resources)
+            task.order[places.slice] = columns.tokens
 
-        nodes = [Range(0, len(places)).shifted(excerpt.first_place)]
-        sort_in_space(entries, points, nodes, self._factors, self._resources, counts_from_lowest=False, excerpt=excerpt)
-        for some in slices:
-            self._order[some.shifted(places.start).slice] = tokens.take(entries[some.slice]) >> 32
 
-    @np.errstate(all="ignore")
-    def _sort_node(self, node: Range) -> None:
-        sampled = range(node.start, node.stop, sample_stride(len(node)))
-        sample = np.stack([self._records.points[place : place + 1] for place in sampled])
-        axes, origins = widest_axes(sample, self._factors, counts_from_lowest=False)
+def _numbers(tokens: Range) -> np.ndarray:
+    return np.arange(tokens.start, tokens.stop, dtype=np.int32)
 
-        def keys_of(keys: np.ndarray, points: np.ndarray) -> np.ndarray:
-            return spatial_keys(points[:, axes.item()], origins[0], keys & self._token_mask, self._token_mask)
 
-        self._sort(node, keys_of)
+def _find_split(keys: FileArray, left_count: int, sample: np.ndarray, resources: Resources) -> Split:
+    """Return the split of some ``keys``, whose median is probably within the range of their ``sample``.
 
-    def _sort(self, places: Range, keys_of: Callable[[np.ndarray, np.ndarray], np.ndarray]) -> None:
-        """Sort the records at ``places`` by new, distinct keys, which follow from their present keys and points."""
-        batches = places.split(self._max_tokens // BATCH_PARTS)
-        for batch in batches:
-            keys = _loaded(self._records.keys, batch)
-            points = _loaded(self._records.points, batch)
-            for some in Range(0, len(batch)).split(self._slice_tokens):
-                keys[some.slice] = keys_of(keys[some.slice], points[some.slice])
-            self._write(self._batches, batch.start, keys, points, keys.argsort())
-            del keys, points  # before the next are loaded
-        self._merge(batches)
+    Each pass counts the keys in equal bins, and keeps the bin of the median, until the keys in that fit a slice.
+    """
+    batch = resources.slice_bytes // 8
+    limits = np.iinfo(keys.dtype)
+    unsigned = f"u{keys.dtype.itemsize}"
+    low, high = int(sample.min()), int(sample.max())
 
-    def _merge(self, batches: list[Range]) -> None:
-        """Merge the sorted ``batches``. Each round takes the keys up to the lowest end of their next blocks."""
-        block_tokens = max(1, min(self._max_tokens // MERGE_PARTS, MAX_MERGED_TOKENS) // len(batches))
-        blocks = [np.zeros(0, np.int64)] * len(batches)
-        first_keys = np.full(len(batches), _NO_KEY)
-        last_keys = np.full(len(batches), _NO_KEY)
+    def pieces() -> Iterator[np.ndarray]:
+        for some in each_block(Range(0, len(keys)), batch):
+            resources.advance(0)
+            yield keys[some.slice]
 
-        def drop(number: int, count: int) -> None:
-            rest = batches[number] = Range(batches[number].start + count, batches[number].stop)
-            block = blocks[number] = self._batches.keys[rest.start : min(rest.start + block_tokens, rest.stop)]
-            first_keys[number] = block[0] if len(rest) else _NO_KEY
-            last_keys[number] = block[-1] if len(block) < len(rest) else _NO_KEY
-
-        place = batches[0].start
-        for number in range(len(batches)):
-            drop(number, 0)
-        while place < batches[-1].stop:
-            limit = last_keys.min()
-            keys = []
-            points = []
-            for number in np.flatnonzero(first_keys <= limit).tolist():
-                count = int(blocks[number].searchsorted(limit, "right"))
-                keys.append(blocks[number][:count])
-                points.append(self._batches.points[batches[number].start : batches[number].start + count])
-                drop(number, count)
-            all_keys = np.concatenate(keys)
-            all_points = np.concatenate(points)
-            del keys, points
-            self._write(self._records, place, all_keys, all_points, all_keys.argsort(kind="stable"))  # it merges
-            place += len(all_keys)
-
-    def _write(self, target: _Records, start: int, keys: np.ndarray, points: np.ndarray, order: np.ndarray) -> None:
-        for some in Range(0, len(order)).split(self._slice_tokens):
-            places = some.shifted(start).slice
-            target.keys[places] = keys.take(order[some.slice])
-            target.points[places] = points.take(order[some.slice], axis=0)
-        self._resources.advance(0)
+    while True:
+        shift = max(0, (high - low).bit_length() - PASS_BITS)
+        bins = ((high - low) >> shift) + 1
+        counts = np.zeros(bins + 1, np.int64)  # the last counts the keys outside of the bins
+        below = 0
+        for piece in pieces():
+            is_below = piece < low
+            below += int(np.count_nonzero(is_below))
+            numbers = np.minimum((piece - low).view(unsigned) >> shift, bins)
+            np.putmask(numbers, is_below, bins)  # their differences have wrapped around
+            counts += np.bincount(numbers.view(keys.dtype), minlength=bins + 1)
+        stops = below + counts[:bins].cumsum()
+        if left_count < below:
+            low, high = limits.min, low - 1
+        elif left_count >= stops[-1]:
+            low, high = high + 1, limits.max
+        else:
+            number = int(stops.searchsorted(left_count, "right"))
+            rank = left_count - int(stops[number] - counts[number])
+            low += number << shift
+            high = min(low + (1 << shift) - 1, limits.max)
+            if low == high:
+                return Split(left_count, low, rank)
+            if counts[number] <= batch:
+                break
+    near = np.sort(np.concatenate([piece[(piece >= low) & (piece <= high)] for piece in pieces()]))
+    return Split(left_count, int(near[rank]), rank - int(near.searchsorted(near[rank])))
