@@ -9,8 +9,9 @@ import os
 import platform
 import struct
 from bisect import bisect_right
+from collections.abc import Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from . import posix
@@ -57,6 +58,7 @@ MAP_FILE_SYSTEMS = frozenset((
 _LONG_READ_BYTES = 4 << 20
 # Discarded data all go to one buffer, which fits in a core's cache.
 _SCRATCH_BYTES = 64 << 10
+_MOUNTS = Path("/proc/self/mounts")
 _NO_RESERVATION = (*UNSUPPORTED_ERRNOS, errno.EPERM)  # the last from a sandbox
 # struct flock of 64-bit Linux: type, whence, start, length, process.
 _FLOCK = struct.Struct("hhqqi4x")
@@ -117,12 +119,22 @@ def expect_read(descriptor: int, position: int, size_bytes: int) -> None:
 
 
 def file_system(path: str) -> str:
+    try:
+        table = _MOUNTS.read_bytes()  # each time, because a mount may come or go
+    except OSError:
+        table = b""
+    return posix.kind_of_mount(path, _kinds_of_mounts(table))
+
+
+@lru_cache(maxsize=1)
+def _kinds_of_mounts(table: bytes) -> Mapping[str, str]:
+    """Return the file system of each mount point. Parsing the ``table`` takes far longer than reading it."""
     kinds = {}
-    with suppress(OSError, ValueError), open("/proc/self/mounts", "rb") as mounts:
-        for line in mounts:
+    with suppress(ValueError):
+        for line in table.rstrip().split(b"\n"):
             _, escaped_point, kind, *_ = map(os.fsdecode, line.split())
             kinds[mount_point(escaped_point)] = kind
-    return posix.kind_of_mount(path, kinds)
+    return kinds
 
 
 def descriptor_path(descriptor: int) -> str | None:

@@ -16,7 +16,7 @@ import socket
 import stat
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
 
@@ -207,13 +207,14 @@ def file_system(path: str) -> str:
     )
 
 
-def kind_of_mount(path: str, kinds: dict[str, str]) -> str:
+def kind_of_mount(path: str, kinds: Mapping[str, str]) -> str:
     """Return the entry of ``kinds`` for the innermost mount point above ``path``."""
-    folder = os.path.join(os.path.realpath(path), "")
-    points = [point for point in kinds if folder.startswith(os.path.join(point, ""))]
-    if not points:
-        return ""
-    return kinds[max(points, key=len)]
+    point = os.path.realpath(path)
+    while point not in kinds:
+        point, name = os.path.split(point)
+        if not name:  # that was the root
+            return ""
+    return kinds[point]
 
 
 def lock_until_closed(descriptor: int) -> bool:
