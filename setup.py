@@ -76,7 +76,7 @@ setup(
         "bench": ["faiss-cpu>=1.9", "scikit-learn>=1.5", "scipy>=1.16.1", "torch>=2.6", SCIKIT_IMAGE, *PLOT],
     },
     project_urls={"Method": "https://arxiv.org/abs/2604.20819"},
-    entry_points={"console_scripts": ["cqsa = cqsa_arrays.cli:main"]},
+    entry_points={"console_scripts": ["cqsa = cqsa_arrays.cli:run_as_process"]},
     classifiers=[
         "Development Status :: 3 - Alpha",
         "Intended Audience :: Science/Research",

@@ -1,5 +1,5 @@
 """The command ``cqsa``."""
 
-from .main import main
+from .main import main, run_as_process
 
-__all__ = ["main"]
+__all__ = ["main", "run_as_process"]

@@ -14,7 +14,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout, suppress
 from contextvars import copy_context
 
@@ -71,17 +71,27 @@ EXIT_CODES = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run ``cqsa`` with ``argv``, by default the arguments of the process, and return the exit code."""
+    return _run(argv, after_imports=lambda: None)
+
+
+def run_as_process() -> int:
+    """Like ``main``, for a process that does nothing else. Only here may the command tune the garbage collector."""
+    with process.sparing_collector() as resume_collecting:
+        return _run(None, after_imports=resume_collecting)
+
+
+def _run(argv: Sequence[str] | None, *, after_imports: Callable[[], None]) -> int:
     began = time.monotonic()
     process.replace_closed_streams()
     if argv is None:  # the process is the command, so no caller expects its current GPU back
         stay_on_next_gpu()
     try:
-        return copy_context().run(_main, argv, began)  # so that what a command sets there ends with it
+        return copy_context().run(_main, argv, began, after_imports)  # what a command sets there ends with it
     finally:
         process.flush_streams()
 
 
-def _main(argv: Sequence[str] | None, began: float) -> int:
+def _main(argv: Sequence[str] | None, began: float, after_imports: Callable[[], None]) -> int:
     """Run the subcommand, and turn its outcome or its error into an exit code.
 
     ``began`` is the monotonic time at which the command started. A job's time limit counts from it.
@@ -103,6 +113,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         from . import commands
         from .trial import try_inputs
 
+        after_imports()
         JOINS_AS_MATCHED.set(getattr(arguments, "as_matched", False))
         try_inputs(arguments)  # in child processes, because a damaged file can crash or hang its reader
         subcommand = commands.operation if arguments.command in OPERATIONS else getattr(commands, arguments.command)

@@ -1,14 +1,15 @@
-"""The command's process: its signals, its memory limits, and standard streams that are closed or full."""
+"""The command's process: its signals, its memory limits, its garbage collector, and closed or full streams."""
 
 from __future__ import annotations
 
 import atexit
 import errno
+import gc
 import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, TextIO
@@ -29,6 +30,8 @@ LIBRARIES_BYTES = 96 << 20
 LIBRARIES_ADDRESS_BYTES = 108 << 20
 # Messages of errors that mean refused memory but are not MemoryError, as from loading libraries.
 REFUSALS = ("failed to map segment", "cannot allocate memory")
+# The collector waits for this many new objects while the command imports, which makes about 150,000.
+IMPORT_THRESHOLD = 1_000_000
 
 
 class Termination:
@@ -84,6 +87,26 @@ def limit_reservations() -> None:
         threading.stack_size(STACK_BYTES)
         host.private_pages(LIBRARIES_BYTES).close()
         host.try_addresses(LIBRARIES_ADDRESS_BYTES)
+
+
+@contextmanager
+def sparing_collector() -> Iterator[Callable[[], None]]:
+    """Keep the garbage collector from searching the modules, while they are imported and when the process exits.
+
+    Call the yielded function after the imports: a job's garbage may hold large arrays, and must not wait.
+    Python does not finalize the cycles among frozen objects, so the command must close every file that it writes.
+    """
+    usual_threshold, *_ = gc.get_threshold()
+
+    def resume_collecting() -> None:
+        gc.freeze()
+        gc.set_threshold(usual_threshold)
+
+    gc.set_threshold(IMPORT_THRESHOLD)
+    try:
+        yield resume_collecting
+    finally:
+        gc.freeze()
 
 
 def memory_was_refused(error: BaseException | None) -> bool:

@@ -53,7 +53,7 @@ def run_in_child(place: str, read: Callable[[], object]) -> None:
 
     The result and exceptions of ``read`` are ignored: the caller will read the file again.
     """
-    import h5py  # noqa: F401 - once here, not in every child
+    from ..storage.h5 import stored  # noqa: F401 - with h5py and the other readers: once here, not in every child
 
     def read_quietly() -> None:
         logging.disable(logging.WARNING)  # the caller will log the same warnings

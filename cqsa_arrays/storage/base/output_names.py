@@ -21,7 +21,7 @@ RESERVED_NAMES = ("out", "lse", "q", "k", "v")
 # No slashes, which separate groups, no control characters or surrogates, and not "." and "..".
 _NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
 # netCDF's tools refuse to copy or change a file with other names. See "Permitted characters" in its users' guide.
-_NETCDF_NAME = re.compile(r"[A-Za-z0-9_\x80-\U0010ffff][^\x7f]*(?<! )")
+_NETCDF_NAME = re.compile(r"(?:[A-Za-z0-9_]|[^\x00-\x7f])[^\x7f]*(?<! )")
 
 
 def table_name(name: str) -> str:
