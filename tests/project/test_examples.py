@@ -46,12 +46,22 @@ def check_adaptive_density(printed: str) -> None:
     assert 1.3 * adaptive < fixed < 0.4
 
 
+def check_on_disk(printed: str) -> None:
+    """The outliers are as many as the birds, and the map is good only without them."""
+    outliers, birds = map(int, re.search(r"(\d+) outliers, (\d+) birds", printed).groups())
+    assert outliers == birds > 0
+    raw, cleaned = map(float, re.findall(r"largest error (\S+) m", printed))
+    assert cleaned < 1.5
+    assert raw > 10
+
+
 CHECKS = {
     "adaptive_density": check_adaptive_density,
     "cqs_divide": check_cqs_divide,
     "gpu_against_cpu": check_gpu_against_cpu,
+    "on_disk": check_on_disk,
 }
-ARGUMENTS = {"adaptive_density": ["15000"]}
+ARGUMENTS = {"adaptive_density": ["15000"], "on_disk": ["20000"]}
 
 
 @pytest.mark.slow
