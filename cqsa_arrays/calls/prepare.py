@@ -35,6 +35,7 @@ from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .destinations import checked_outputs, describe_result
 from .disk_space import limit_caches
 from .empty_rows import with_empty_rows
+from .first_pass import may_gather_tables
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
 from .large_reads import plan_with_large_reads, with_reads
@@ -45,6 +46,7 @@ from .out_arrays import with_disk_targets
 from .parts import with_parts_opened
 from .placement import Placement, place
 from .plans import adopted_plan, plan_for
+from .rasters import as_searched
 from .request import Job as Job
 from .request import Pass, Request, earlier_job, is_begun, unfinished_job
 
@@ -169,9 +171,15 @@ def plan_pass(checked: Pass) -> Job:
     try:
         plan = plan_problem(checked, problem, gpus)
     except BudgetError:
-        if gpus or not has_patches(checked.inputs):
+        if gpus:
             raise
-        plan = plan_problem(checked, problem_of(checked, saves_memory=True), gpus)
+        if has_patches(checked.inputs):
+            problem = problem_of(checked, saves_memory=True)
+        elif may_gather_tables(as_searched(checked)):  # this plan of all pairs only stands in until the first pass
+            problem = replace(problem, gathers_tables=True)
+        else:
+            raise
+        plan = plan_problem(checked, problem, gpus)
     may_add_gpus = request.device == "cuda" and len(checked.gpus) > 1 and not returns_statistics
     if may_add_gpus and plan.expected_s > WORTH_SHARING_S and not _slides_on_one_gpu(request, plan):
         gpus = checked.gpus

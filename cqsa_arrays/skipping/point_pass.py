@@ -171,6 +171,11 @@ class PointPass(FirstPass):
         return self.has_room_for(AMPLE_RUNS * leaves) and not self._sortability.lacks_room_for_segments
 
     @property
+    def may_take_strips(self) -> bool:
+        """Whether the points may be sorted through files. Nothing is read."""
+        return self._sortability.can_sort and self._sortability.account.may_spill
+
+    @property
     def least_held_bytes(self) -> int:
         """The least memory that stays beside the plan, if the call is sure to compute in strips; else 0."""
         shared = self._sortability.with_shared_points

@@ -93,9 +93,11 @@ class PointVerdict:
 
         if isinstance(live, Strips):  # the disk space is checked before their runs are known
             spare_bytes = self.table.restoring_bytes(strip_bytes(self.strip_rows, self.inputs.key_bytes))
+            scores = None  # each strip gathers its entries of any tables
         else:
             spare_bytes = self.table.restoring_bytes(mask_bytes)
-        order = replace(order, spare_bytes=spare_bytes)
+            scores = order.scores or self.inputs.scores_in(order)
+        order = replace(order, spare_bytes=spare_bytes, scores=scores)
         conditions: list[Node] = []
         if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read
             conditions.append(FIRST_ARRAY)

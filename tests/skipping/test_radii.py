@@ -216,7 +216,9 @@ def test_a_bin_bounds_its_entries(seed):
     numbers = rng.standard_normal(20_000) * 10 ** rng.uniform(-rng.choice([0, 3, 300]), 0, 20_000) + rng.choice([0, 9])
     numbers[rng.integers(20_000, size=9)] = rng.choice([0, np.nan, np.inf, -np.inf, 1e19], 9)
     count = rng.choice([16, 48, token_tables.MAX_BINS])
-    of_tokens, (low, high, may_be_nan), counts = bins_of(numbers, count)
+    token_bins, (low, high, may_be_nan), counts = bins_of(numbers, count)
+    of_tokens = token_bins[:]
+    np.testing.assert_array_equal(bins_of(numbers, count, keeps_places=False).of_tokens[:], of_tokens)
     assert len(counts) <= count + 5
     np.testing.assert_array_equal(np.bincount(of_tokens), counts)
     np.testing.assert_array_equal(may_be_nan[of_tokens], np.isnan(numbers))

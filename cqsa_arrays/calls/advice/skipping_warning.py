@@ -143,7 +143,7 @@ def budget_remedy(job: Job, first: FirstPass, coarse: Verdict | None = None, *, 
     """Name a budget of the host in which all passes of the call have room; see ``lacking_bytes``."""
     call = job.request.state.long_call or LongCall()
     if call.later_bytes:  # another pass may transpose the mask
-        first = replace(first, keys_are_rows=True, may_spill=False)
+        first = replace(first.without_spilling(), keys_are_rows=True)
     more_bytes = (lacking_bytes(first, coarse) + call.later_bytes / HELD_SHARE) / call.budget_share
     budget = job.plan.budget
     size_bytes = (budget.host_bytes or budget.memory_bytes) + more_bytes

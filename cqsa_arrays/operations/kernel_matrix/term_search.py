@@ -88,7 +88,7 @@ class TermSearch:
 
     def _cloud_of(self, side: Side) -> SortedCloud:
         points, _, flags = side.read((0, 0), Range(0, side.tokens), self._resources)
-        return SortedCloud(points, self._dtype, flags & IS_SPECIAL, classes=side.classes_at(slice(None)))
+        return SortedCloud(points, self._dtype, flags & IS_SPECIAL, classes=side.listed_classes())
 
     @property
     def has_finite_entries(self) -> bool:
@@ -180,8 +180,9 @@ class TermSearch:
 
 
 def _held_bytes(checked: Pass, tables: TokenTables | None) -> int:
-    """Return the memory of the kinds of the tokens, and of the bounds of any ``tables``."""
-    return checked.inputs.q.shape[2] + checked.inputs.k.shape[2] + (0 if tables is None else tables.size_bytes)
+    """Return the memory of the kinds of the tokens, and of the classes and bounds of any ``tables``."""
+    table_bytes = 0 if tables is None else tables.entries + tables.size_bytes
+    return checked.inputs.q.shape[2] + checked.inputs.k.shape[2] + table_bytes
 
 
 def _leaf_bytes(leaf: int, point_bytes: int) -> int:

@@ -11,6 +11,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
+from .bins import TokenBins
 from .decay import Decay
 from .table_pieces import Pieces, steps_of
 
@@ -18,12 +19,13 @@ from .table_pieces import Pieces, steps_of
 class Classes(NamedTuple):
     """The classes of the tokens of one side.
 
-    ``of_tokens`` (uint8) has the class of each token, and ``typical`` is the class of the median entry. ``reaches``
-    estimates for each class how far its scores matter, against a typical token of the other side. A token with an
-    infinite reach is special.
+    ``of_tokens`` has the class of each token, ``counts`` the tokens of each class, and ``typical`` is the class of the
+    median entry. ``reaches`` estimates for each class how far its scores matter, against a typical token of the other
+    side. A token with an infinite reach is special.
     """
 
-    of_tokens: np.ndarray
+    of_tokens: TokenBins
+    counts: np.ndarray
     typical: int
     reaches: np.ndarray
 
@@ -34,9 +36,11 @@ class Classes(NamedTuple):
 
     @property
     def special_share(self) -> float:
-        return np.count_nonzero(self.of_tokens >= self.ordinary_count) / len(self.of_tokens)
+        return float(self.counts[self.ordinary_count :].sum() / self.counts.sum())
 
     def are_special(self, tokens: Range) -> np.ndarray:
+        if not self.special_share:
+            return np.zeros(len(tokens), bool)
         return self.of_tokens[tokens.slice] >= self.ordinary_count
 
 

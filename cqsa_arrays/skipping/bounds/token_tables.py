@@ -8,7 +8,7 @@ the whole group.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -17,12 +17,12 @@ import numpy as np
 from ...scoring.expressions.enclosure import Enclosure
 from ...scoring.expressions.formula import SQUARE
 from ...scoring.expressions.long_tables import host_bytes
-from ...scoring.expressions.tree import Node, Table, nodes_of
+from ...scoring.expressions.tree import Array, Node, Table, nodes_of
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Score
 from ...system.caches import lazy_attribute
 from ..errors import NoSkipping
-from .bins import NO_BINS, SAMPLE_ENTRIES, SPECIAL_EDGES, Bins, bins_of
+from .bins import NO_BINS, Bins, bins_of, edges_of
 from .decay import PIECES_AT_ONCE, DistanceRounding, score_bounds
 from .table_decay import Classes, TableDecay
 from .table_pieces import MAX_PIECES, Pieces, pieces_of
@@ -71,7 +71,7 @@ def _uses_an_index(node: Node) -> bool:
     return node in AXES
 
 
-def with_tokens(score: Score, queries: np.ndarray, keys: np.ndarray) -> Score:
+def with_tokens(score: Score, queries: Array, keys: Array) -> Score:
     """Return the score of the ``queries`` and ``keys`` with these indices, which are then counted from 0."""
     tables = token_tables_of(score.node)
     if not tables:
@@ -82,11 +82,16 @@ def with_tokens(score: Score, queries: np.ndarray, keys: np.ndarray) -> Score:
     if "key" in tables:
         is_shared = keys is queries and tables["key"] == tables.get("query")
         new_tables["key"] = new_tables["query"] if is_shared else tables["key"].permuted(keys)
+    return with_entries(score, {axis: ("table", axis, table) for axis, table in new_tables.items()})
+
+
+def with_entries(score: Score, entries: Mapping[str, Node]) -> Score:
+    """Return the score with these ``entries`` in place of those of its tables of the "query" and of the "key"."""
 
     def rebuilt(node: Node) -> Node:
         match node:
             case ("table", "query" | "key" as index, _):
-                return "table", index, new_tables[index]
+                return entries[index]
             case (operation, *arguments):
                 return operation, *map(rebuilt, arguments)
         return node
@@ -100,12 +105,15 @@ class TokenTables:
 
     ``top_k`` only ranks scores, so they do not tell at which distances the bounds must be tight. ``neighbour_square``
     then estimates the squared distance of the k-th neighbour, and the bounds are tight around it.
+
+    If it ``keeps_classes``, they take a byte for each entry. Otherwise each is found again whenever it is needed.
     """
 
     score: Score
     tables: dict[str, Table]
     rounding: DistanceRounding
     neighbour_square: Callable[[], float] | None = None
+    keeps_classes: bool = True
 
     @classmethod
     def of(
@@ -116,10 +124,16 @@ class TokenTables:
         return cls(score, tables, rounding, neighbour_square) if tables else None
 
     @property
+    def entries(self) -> int:
+        """The number of tokens that have a class."""
+        return sum(map(len, self.tables.values()))
+
+    @lazy_attribute
     def size_bytes(self) -> int:
-        """A bound on the memory of the classes, in both orders, and of four arrays of bounds."""
-        pairs = (self._bin_count + len(SPECIAL_EDGES) // 2) ** len(self.tables)
-        return 2 * sum(map(len, self.tables.values())) + 4 * 8 * MAX_PIECES * pairs
+        """A bound on the memory of any classes that it keeps, and of four arrays of bounds."""
+        # Of the bins that are kept for special values, most are empty.
+        pairs = math.prod(len(edges_of(table.numbers, self._bin_count)) - 2 for table in self.tables.values())
+        return self.entries * self.keeps_classes + 4 * 8 * MAX_PIECES * pairs
 
     @lazy_attribute
     def table_bytes(self) -> int:
@@ -163,16 +177,18 @@ class TokenTables:
 
     @property
     def _bin_count(self) -> int:
-        tokens = sum(map(len, self.tables.values()))
         if len(self.tables) == 1:
-            return min(max(tokens // TOKENS_PER_BIN, MIN_BINS), MAX_BINS)
-        return min(max(math.isqrt(tokens // TOKENS_PER_PAIR), MIN_BINS_OF_TWO), MAX_BINS_OF_TWO)
+            return min(max(self.entries // TOKENS_PER_BIN, MIN_BINS), MAX_BINS)
+        return min(max(math.isqrt(self.entries // TOKENS_PER_PAIR), MIN_BINS_OF_TWO), MAX_BINS_OF_TWO)
+
+    def _bins(self, axis: str) -> Bins:
+        if axis not in self.tables:
+            return NO_BINS
+        return bins_of(self.tables[axis].numbers, self._bin_count, keeps_places=self.keeps_classes)
 
     @lazy_attribute
     def _bounds(self) -> _Bounds:
-        of_queries, of_keys = (
-            bins_of(self.tables[axis].numbers, self._bin_count) if axis in self.tables else NO_BINS for axis in AXES
-        )
+        of_queries, of_keys = map(self._bins, AXES)
         pairs = np.arange(len(of_queries.counts) * len(of_keys.counts)).reshape(len(of_queries.counts), -1)
         query_bins, key_bins = np.indices(pairs.shape).reshape(2, -1)
         variables = {
@@ -231,13 +247,11 @@ def _reaches(pieces: Pieces, thresholds: np.ndarray | float) -> np.ndarray:
 def _as_classes(bins: Bins, typical_bin: int, pieces: Pieces, threshold: float) -> tuple[Classes, np.ndarray]:
     """Return the classes of ``bins``, whose bounds are the ``pieces``, and the bin of each class.
 
-    The reach of a class is the distance at which its scores fall below the ``threshold``. To save memory, the classes
-    overwrite ``bins.of_tokens``.
+    The reach of a class is the distance at which its scores fall below the ``threshold``.
     """
     peaks = pieces.floors.max(axis=0)
     reaches = _reaches(pieces, threshold)
     order = np.lexsort((peaks, reaches))
     class_of_bin = order.argsort().astype(np.uint8)
-    for some in Range(0, len(bins.of_tokens)).split(SAMPLE_ENTRIES):
-        bins.of_tokens[some.slice] = class_of_bin.take(bins.of_tokens[some.slice])
-    return Classes(bins.of_tokens, int(class_of_bin[typical_bin]), reaches[order]), order
+    of_tokens = bins.of_tokens.renumbered(class_of_bin)
+    return Classes(of_tokens, bins.counts[order], int(class_of_bin[typical_bin]), reaches[order]), order

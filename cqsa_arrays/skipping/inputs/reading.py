@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple
 
 import numpy as np
 
@@ -14,9 +14,10 @@ from ...scoring.ranges import Range
 from ...storage import TokenSource
 from ...system.arithmetic import ceil_div
 from ...system.workers import reusable_workers
+from ..bounds.bins import SAMPLE_ENTRIES
 from ..bounds.table_decay import Classes
 from ..bounds.token_tables import TokenTables
-from .file_arrays import Array
+from .file_arrays import Array, Store
 
 Head = tuple[int, int]  # a batch entry and a head
 # The temporary arrays of a thread take at most this many slices.
@@ -127,9 +128,14 @@ class Side:
         """The classes of the tokens, if the score has a table of them."""
         return None if self.tables is None else self.tables.classes(self.axis)
 
-    def classes_at(self, places: Array | slice) -> np.ndarray | None:
-        """Return the classes of some tokens, if they have any."""
-        return None if self.classes is None else self.classes.of_tokens[cast(Any, places)]
+    def listed_classes(self, order: Array | None = None, store: Store | None = None) -> Array | None:
+        """Return the classes of the tokens in an ``order``, if they have any. By default, it lists all in memory."""
+        if self.classes is None:
+            return None
+        listed = (store or Store()).array((self.tokens if order is None else len(order),), np.uint8)
+        for some in each_block(Range(0, len(listed)), SAMPLE_ENTRIES):
+            listed[some.slice] = self.classes.of_tokens[some.slice if order is None else order[some.slice]]
+        return listed
 
     @property
     def points(self) -> TokenSource:
@@ -192,9 +198,11 @@ class Side:
             for batch, heads in stored_together(source):
                 shares = resources.shares(source, heads, self.dtype, spare_bytes)
                 resources.map(partial(flag, source, batch, heads), shares)
-        if self.classes is not None:
+        if self.classes is not None and self.classes.special_share:
             for some in resources.slices(self.tokens, 8):
-                flags[:, :, some.slice] |= self.classes.are_special(some)
+                are_special = self.classes.are_special(some)
+                for entry, head in self.heads:
+                    flags[entry, head, some.slice] |= are_special
 
     def _flags(self, source: TokenSource, vectors: np.ndarray, norms: np.ndarray) -> np.ndarray:
         """Return the flags of ``vectors`` of one input, whose squared ``norms`` are given."""

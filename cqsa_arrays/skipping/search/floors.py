@@ -54,8 +54,8 @@ class Floors:
     weights: Array | None
     resources: Resources
     hidden: HiddenKeys | HiddenSegments | None = None
-    query_classes: np.ndarray | None = None
-    key_classes: np.ndarray | None = None
+    query_classes: Array | None = None
+    key_classes: Array | None = None
     first_key: int = 0
 
     def hidden_segments(self, rows: np.ndarray) -> np.ndarray | None:

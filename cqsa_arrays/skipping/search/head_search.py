@@ -92,7 +92,7 @@ class HeadSearch:
     sees_own: bool
     factors: np.ndarray
     resources: Resources
-    own_floors: Callable[[np.ndarray], np.ndarray] | None = None
+    own_floors: Callable[[Range], np.ndarray] | None = None
 
     @property
     def _tree(self) -> Tree:
@@ -199,7 +199,7 @@ class HeadSearch:
         own = np.arange(keys.start, keys.stop)
         floors[: len(keys)] = self.floors.decay_of(own, classes_at(self.floors.key_classes, own)).floor_at(np.zeros(1))
         if self.own_floors is not None:
-            floors[: len(keys)] = np.fmax(floors[: len(keys)], self.own_floors(own))
+            floors[: len(keys)] = np.fmax(floors[: len(keys)], self.own_floors(keys))
         if self.floors.weights is not None:
             floors[: len(keys)] += widened(self.floors.weights[keys.slice], -1, self._rounding.dtype)
         return np.fmax(floors, -np.inf)  # NaN becomes -inf
@@ -274,7 +274,8 @@ class HeadSearch:
                 if level.widest is None:
                     is_near = squares <= reaches.take(owners[pairs], axis=0)
                 else:
-                    decay = self.floors.decay_of(leaves.rows[rows[owners[pairs]]], level.widest[nodes[pairs], None])
+                    widest = level.widest.take(nodes[pairs, None])
+                    decay = self.floors.decay_of(leaves.rows[rows[owners[pairs]]], widest)
                     is_near = ~decay.is_below(squares, lowest_scores.take(owners[pairs], axis=0))
                 # A NaN may count as far: it comes from a query that is not ordinary.
                 far[pairs] = ~is_near.any(axis=1)

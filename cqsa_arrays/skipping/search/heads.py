@@ -75,9 +75,10 @@ def sorted_head(
     key_kinds = of_keys.kinds(key_head, KEY_KINDS).part(visible)
     weights = _sorted_weights(order, head, visible, dtype, store)
     query_kinds = of_queries.kinds(head, QUERY_KINDS)
+    query_classes = queries.listed_classes(query_order, store)
     return HeadClouds(
-        queries=SortedCloud(order.arrays["q"][head], dtype, query_kinds, classes=queries.classes_at(query_order)),
-        keys=SortedCloud(key_points, dtype, key_kinds, weights, keys.classes_at(key_order)),
+        queries=SortedCloud(order.arrays["q"][head], dtype, query_kinds, classes=query_classes),
+        keys=SortedCloud(key_points, dtype, key_kinds, weights, keys.listed_classes(key_order, store)),
         borders=of_queries.group_ends(head),
         layers=None,
         sees_own=sees_own and hidden is None,

@@ -9,6 +9,7 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
+from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance
 from ..bounds.decay import DistanceRounding, decay_of
 from ..inputs.file_arrays import Store
@@ -57,7 +58,7 @@ class NearKeySearch:
     arranged: Arranged
     settings: Settings
     resources: Resources
-    new_store: Callable[[], Store]  # for the tree and the weights of a head
+    new_store: Callable[[], Store]  # for the tree, the weights and the classes of a head
 
     def runs(self, collector: RunCollector) -> tuple[Runs, ...] | None:
         """Return the runs of each query head; None if the ``collector`` has no room for them."""
@@ -129,9 +130,10 @@ class NearKeySearch:
             first_key=clouds.first_key,
         )
 
-        def own_floors(places: np.ndarray) -> np.ndarray:
+        def own_floors(places: Range) -> np.ndarray:
             assert tables is not None
-            return tables.own_floors(places if clouds.key_order is None else clouds.key_order.take(places))
+            order = clouds.key_order
+            return tables.own_floors(np.arange(places.start, places.stop) if order is None else order[places.slice])
 
         return HeadSearch(
             queries=clouds.queries,

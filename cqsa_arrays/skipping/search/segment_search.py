@@ -78,7 +78,7 @@ def _part(cloud: Cloud, tokens: Range) -> SortedCloud:
     own = cast(Steps, cloud.kinds).part(tokens)
     kinds = Steps(np.append(0, own.borders + tokens.start - places.start), np.insert(own.values, 0, HIDDEN))
     weights = None if cloud.weights is None else part_of(cloud.weights, places)
-    classes = None if cloud.classes is None else cloud.classes[places.slice]
+    classes = None if cloud.classes is None else part_of(cloud.classes, places)
     return replace(cloud, points=part_of(cloud.points, places), kinds=kinds, weights=weights, classes=classes)
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.caches import lazy_attribute
 from ..errors import NoSkipping
 from ..inputs.file_arrays import Array, Vector
 from ..inputs.reading import HAS_INFINITE_VALUE, IS_SPECIAL, Head, Resources, Side
@@ -42,14 +43,14 @@ class Cloud(Protocol):
     def weights(self) -> Array | None: ...
 
     @property
-    def classes(self) -> np.ndarray | None: ...
+    def classes(self) -> Array | None: ...
 
     def read(self, tokens: Range) -> Tokens: ...
 
 
 @dataclass(frozen=True)
 class StoredCloud:
-    """The tokens of a ``head`` in stored order. Nothing is cached: each ``read`` reads the inputs."""
+    """The tokens of a ``head`` in stored order. Each ``read`` reads the inputs."""
 
     side: Side
     head: Head
@@ -61,9 +62,9 @@ class StoredCloud:
     def tokens(self) -> int:
         return self.side.tokens
 
-    @property
-    def classes(self) -> np.ndarray | None:
-        return self.side.classes_at(slice(None))
+    @lazy_attribute
+    def classes(self) -> Array | None:
+        return self.side.listed_classes()
 
     def read(self, tokens: Range) -> Tokens:
         points, _, flags = self.side.read(self.head, tokens, self.resources)
@@ -80,7 +81,7 @@ class SortedCloud:
     dtype: str
     kinds: Vector
     weights: Array | None = None
-    classes: np.ndarray | None = None
+    classes: Array | None = None
 
     @property
     def tokens(self) -> int:

@@ -37,7 +37,8 @@ class MemoryTable:
     """Where the arrays of one search lie, and how much memory each of its steps may take."""
 
     terms: tuple[Term, ...]  # the arrays that stay while the call computes; none in stored order
-    tree: Term  # of one head, while it is searched
+    planned_bytes: int  # the part of the terms that a plan counts by itself: the tables that its kernel reads
+    tree: Term  # of one head, with the classes of its tokens, while it is searched
     scratch: str | None  # the folder of the files
     sorting_bytes: int  # the working memory of the sort, beside the terms
     search_resources: Resources
@@ -52,7 +53,8 @@ class MemoryTable:
 
     @property
     def held_bytes(self) -> int:
-        return bytes_in_memory(self.terms)
+        """The memory that a verdict reports to the plan, besides its mask."""
+        return bytes_in_memory(self.terms) - self.planned_bytes
 
     @property
     def disk_bytes(self) -> int:

@@ -69,7 +69,7 @@ class Order:
     ``scratch`` if it does not fit. ``reads`` lists the bytes that restoring has read.
 
     If there are ``hidden_windows``, int32 (batch, heads, 2), the kernel must hide that ``HiddenWindow`` of each head.
-    If the score has tables of the tokens, ``scores`` has it in both orders.
+    If the score has tables of the tokens, ``scores`` has it in both orders, unless strips gather their entries.
     """
 
     inputs: Inputs

@@ -10,12 +10,16 @@ import numpy as np
 
 from ...storage import TokenSource
 from ...system.caches import lazy_attribute
+from ..bounds.token_tables import with_tokens
 from ..inputs.reading import Side, identity
 from ..inputs.visibility import Visibility
 from ..segments.token_segments import Segments
+from .restoring import Order, Scores
 
 # An order numbers its tokens in int32.
 MAX_TOKENS = 2**31 - 1
+# The entry of a table that a strip gathers takes at most this much.
+ENTRY_BYTES = 8
 
 
 class Copy(NamedTuple):
@@ -87,6 +91,16 @@ class SortInputs:
 
     @property
     def key_bytes(self) -> int:
-        """The size of a key as a kernel takes it, with its values and weights."""
+        """The size of a key as a kernel takes it, with its values, its weights, and an entry of each table."""
         elements = sum(source.shape[3] for source in self.keys.sources.values())
-        return elements * np.dtype(self.keys.dtype).itemsize + self.weight_bytes
+        entry_bytes = 0 if self.keys.tables is None else ENTRY_BYTES * len(self.keys.tables.tables)
+        return elements * np.dtype(self.keys.dtype).itemsize + self.weight_bytes + entry_bytes
+
+    def scores_in(self, order: Order) -> Scores | None:
+        """Return the score in both orders, if it has tables of the tokens. All heads then share one ``order``."""
+        if self.keys.tables is None:
+            return None
+        asked = self.keys.tables.score
+        keys = order.keys[0, 0]
+        queries = keys if order.queries is order.keys else order.queries[0, 0]
+        return Scores(asked, with_tokens(asked, queries, keys))

@@ -15,13 +15,12 @@ from ...storage import Layout, TokenSource, describe_argument
 from ...storage.base.layout import Shape4
 from ...storage.sources.inputs import MASKS, PAIRS, Inputs
 from ...system.maps import allocate
-from ..bounds.token_tables import with_tokens
 from ..inputs.file_arrays import Array, FileArray, Store, Vector, each_piece, flat
 from ..inputs.reading import COPY_SHARE, Head, Resources, each_block, key_head_of, read_heads, stored_together
 from ..inputs.scratch import ScratchFile, ScratchSource
 from .memory_table import ORDERS, WEIGHTS, MemoryTable
 from .permutation import PlacedRows, permuted, scatter
-from .restoring import Order, Scores
+from .restoring import Order
 from .sort_inputs import Copy, SortInputs
 
 # Returns for some heads of a batch entry the sorted place of each token.
@@ -53,10 +52,8 @@ class Copier:
             array = self._sorted_copy(copy, places[-1] if copy.like_keys else places[0])
             arrays |= dict.fromkeys(copy.names, array)
         arrays |= self._sorted_bias_and_mask(places[-1])
-        scores = self._scores(query_order, key_order)
-        return Order(
-            self._as_inputs(arrays), arrays, query_order, key_order, outputs, self.resources, self.table.scratch, scores
-        )
+        inputs = self._as_inputs(arrays)
+        return Order(inputs, arrays, query_order, key_order, outputs, self.resources, self.table.scratch)
 
     def moved(self, order: Order) -> Order:
         """Return an ``order`` of another table, with those of its arrays in files that this table puts there."""
@@ -87,15 +84,6 @@ class Copier:
                 batch, heads, keys, _ = array.shape
                 sources[name] = _as_source(array, (batch, heads, 1, keys), name, _WeightsInFile)
         return Inputs(**sources)
-
-    def _scores(self, query_order: Array, key_order: Array) -> Scores | None:
-        """Return the score in both orders, if it has tables of the tokens. All heads then share one order."""
-        if self.inputs.keys.tables is None:
-            return None
-        asked = self.inputs.keys.tables.score
-        keys = key_order[0, 0]
-        queries = keys if query_order is key_order else query_order[0, 0]
-        return Scores(asked, with_tokens(asked, queries, keys))
 
     def _places(self, order: Array) -> Places:
         """Return the inverse of an ``order``. In memory, it is made again for the few heads that are read together."""

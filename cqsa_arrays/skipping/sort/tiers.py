@@ -30,8 +30,11 @@ class Tiers:
         self._classes = classes
         reaches = np.unique(np.concatenate([of_table.reaches for of_table in classes]))
         self._ranks = [reaches.searchsorted(of_table.reaches) for of_table in classes]
-        counts = sum(np.bincount(self._ranks_at(some), minlength=len(reaches)) for some in slices)
-        self._tier_of_rank = _tier_of_each(reaches, np.asarray(counts), min(dim, MAX_DIM))
+        if len(classes) == 1:
+            counts = np.bincount(self._ranks[0], classes[0].counts, len(reaches)).astype(np.int64)
+        else:
+            counts = np.asarray(sum(np.bincount(self._ranks_at(some), minlength=len(reaches)) for some in slices))
+        self._tier_of_rank = _tier_of_each(reaches, counts, min(dim, MAX_DIM))
         self.count = int(self._tier_of_rank[-1]) + 1
 
     def _ranks_at(self, tokens: Range) -> np.ndarray:
@@ -41,6 +44,8 @@ class Tiers:
 
     def at(self, tokens: Range) -> np.ndarray:
         """Return the tier of each of the ``tokens``."""
+        if self.count == 1:
+            return np.zeros(len(tokens), np.intp)
         return self._tier_of_rank.take(self._ranks_at(tokens))
 
 

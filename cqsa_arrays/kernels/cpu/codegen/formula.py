@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ....scoring.expressions.formula import PRODUCT
-from ....scoring.expressions.tree import PADDING, Array, Node, of_tokens
-from ....system.caches import plan_cache
+from ....scoring.expressions.tree import PADDING, Node, Table, of_tokens
+from ....system.caches import lazy_attribute, plan_cache
 from ....system.ir_builder import F64, I64, POINTER, Value
 from ..tiles import BLOCK_KEYS
 from .emitter import Emitter
@@ -39,11 +39,20 @@ class Program:
 
     def __init__(self, node: Node, dtype: str) -> None:
         self.steps: Steps = ()
-        self.parameters = b""
+        self._parameters = b""  # without the addresses of the tables
         self._dtype = dtype
-        self._tables: list[Array] = []
+        self._tables: list[tuple[int, Table, bool]] = []  # where each address belongs, and whether it is reversed
         self._step_of: dict[Node, int] = {}
         self._add(node)
+
+    @lazy_attribute
+    def parameters(self) -> bytes:
+        """The packed parameters. Only these need copies of the tables, which a plan may have no room for."""
+        parameters = bytearray(self._parameters)
+        for offset, table, is_reversed in self._tables:
+            padded = table.padded(self._dtype, is_reversed=is_reversed)  # it lives as long as the table
+            struct.pack_into(_INT64, parameters, offset, padded[PADDING:].ctypes.data)
+        return bytes(parameters)
 
     def _add(self, node: Node) -> int:
         """Add the steps that compute ``node``, unless they exist. Return the index of its step."""
@@ -71,9 +80,8 @@ class Program:
                 is_reversed = a < 0  # the rows of a vector must read the table forwards
                 if is_reversed:
                     a, b, c = -a, -b, len(table) - 1 - c
-                padded = table.padded(self._dtype, is_reversed=is_reversed)
-                self._tables.append(padded)  # keeps its address valid
-                offset = self._append_parameters(3 * _INT64, c, len(table), padded[PADDING:].ctypes.data)
+                offset = self._append_parameters(2 * _INT64, c, len(table))
+                self._tables.append((self._append_parameters(_INT64, 0), table, is_reversed))
                 return "table", offset, a, b, index == "head"
             case (operation, *arguments):
                 return operation, *map(self._add, arguments)
@@ -81,8 +89,8 @@ class Program:
 
     def _append_parameters(self, codes: str, *numbers: Any) -> int:
         """Append ``numbers`` to the parameters, packed by the struct ``codes``. Return their offset in bytes."""
-        self.parameters += struct.pack(codes, *numbers)
-        return len(self.parameters) - 8 * len(numbers)
+        self._parameters += struct.pack(codes, *numbers)
+        return len(self._parameters) - 8 * len(numbers)
 
 
 program_of = plan_cache(maxsize=64)(Program)
