@@ -253,6 +253,8 @@ def _summary(report: RunReport, plan: Plan) -> str:
         f" moved {format_bytes(report.state_moved_bytes)} of partial results,"
         f" used at most {format_bytes(plan.memory_bytes)} of memory on {plan.device}"
     )
+    if plan.problem.tree_rows is not None:  # it does not count the pairs that it measures
+        return f"{summary}\nskipped {plan.problem.skipping}"
     if plan.problem.skipping is not None:
         return f"{summary}\nskipped {plan.problem.skipping}: {plan.problem.pairs:.3g} pairs are left"
     if not plan.why_all_pairs or plan.problem.grid is not None:  # a window in a grid leaves nothing to skip

@@ -30,6 +30,12 @@ _SILENT = Silent()
 MIN_WATCHED_PAIRS = 1 << 22
 
 
+def nan_keys_of(problem: Problem, inputs: Mapping[str, Any]) -> NanKeys:
+    """Return the check of the best keys of a ``problem`` whose ``inputs`` are arrays in memory."""
+    sources = {name: HostSource(array, Layout("bhnd"), name) for name, array in inputs.items()}
+    return NanKeys(problem, Inputs(**sources))
+
+
 class HostStep:
     """The ``WholeKernel`` of any reduction on the CPU. It gives the bits of the executor for a plan of one step."""
 
@@ -61,7 +67,7 @@ class HostStep:
         """Like ``run``, and advance ``progress`` by 1 for each finished row of each head."""
         problem = self.problem
         sums = self._column_sums(outputs)
-        nan_keys = self._nan_keys(inputs) if self._watches_keys else None
+        nan_keys = nan_keys_of(self.problem, inputs) if self._watches_keys else None
         with closing(problem.reduction.host_kernel(problem, self.plan.chosen.residency, self._slots)) as kernel:
             for part, group_outputs in self.parts(inputs, outputs, sums, progress):
                 state = self.new_state(np.empty, problem.state, part, group_outputs)
@@ -72,11 +78,7 @@ class HostStep:
             if array is not outputs[name]:
                 Context().run(copy_elements, outputs[name], array)
         if self._ranks_keys and np.isnan(outputs["scores"][..., 0]).any():
-            self._nan_keys(inputs).check(outputs)
-
-    def _nan_keys(self, inputs: Mapping[str, Any]) -> NanKeys:
-        sources = {name: HostSource(array, Layout("bhnd"), name) for name, array in inputs.items()}
-        return NanKeys(self.problem, Inputs(**sources))
+            nan_keys_of(self.problem, inputs).check(outputs)
 
     def _column_sums(self, outputs: Mapping[str, Any]) -> dict[str, Any]:
         """Return an array of zeros for each output that is a sum for each column: the output itself, if possible."""

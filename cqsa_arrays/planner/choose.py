@@ -71,7 +71,7 @@ def choose(
     if chunks is not None:
         _check_chunks(chunks, cover)
         cover = "cqs"
-    if problem.strips is not None:  # each strip has all keys of its rows
+    if problem.finds_own_keys:  # each step has all keys of its rows
         cover, chunks = "rectangular", None
     blocked = Blocked.of(problem.reduction)
     machine = replace(machine, tile=blocked.tile_rows or machine.tile)  # linear attention has its own tiles
@@ -120,6 +120,8 @@ def choose(
     chosen, reason, quotes_times = selection
     if problem.strips is not None:
         reason = "each strip of queries reads its own keys"
+    if problem.tree_rows is not None:
+        reason = "each query searches all keys in a tree"
     if chosen is not None:
         alternative = best_rectangular if chosen.cover == "cqs" else best_cqs
         return Plan(problem, device, budget, chosen, alternative, reason, reason_quotes_times=quotes_times)

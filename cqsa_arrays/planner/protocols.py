@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from ..kernels.cuda.variant import Variant
@@ -11,6 +12,7 @@ from ..scoring.masking.diagonals import Diagonals
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..scoring.state_layout import Field, State
+from ..skipping.tree_pass import TreePass
 from ..skipping.verdict import Relevance
 from ..storage.base.layout import Layout
 from ..storage.sources.inputs import Inputs
@@ -105,6 +107,10 @@ class Compiled(Ability):
     def host_step(self, problem: Problem, sizes: Residency, plan_bytes: int) -> Any:
         """Return a ``WholeKernel`` for this plan of one step, or None. One that ``replaces_passes`` runs alone."""
         return None
+
+    def tree_step(self, first: TreePass, problem_of: Callable[[], Problem]) -> Any:
+        """Return the ``WholeKernel`` that searches trees in memory, for a reduction that ``ranks_keys``."""
+        raise NotImplementedError
 
 
 class OnGpu(Ability):

@@ -62,9 +62,9 @@ def with_long_tiles(plan: Plan, plan_on: Callable[[Machine], Plan], machine: Mac
     Both plans must give the same bits: each row sees all keys in one step, and no sum goes across the rows.
     """
     verdict = plan.problem.skipping
-    if verdict is None or verdict.findings is None or verdict.strip_rows or not _has_short_tiles(plan):
+    if verdict is None or verdict.findings is None or verdict.strip_rows or plan.problem.tree_rows is not None:
         return plan
-    if plan.chosen.key_parts > 1 or plan.problem.result.column_outputs:
+    if not _has_short_tiles(plan) or plan.chosen.key_parts > 1 or plan.problem.result.column_outputs:
         return plan
     threads = plan.chosen.residency.threads
     while threads > 1:

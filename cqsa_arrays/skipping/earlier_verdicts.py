@@ -35,7 +35,8 @@ from .search.search_settings import STORED, Settings, was_sorted_by_segments
 from .sort.clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .sort.earlier_order import first_order
 from .sort.sorted_copies import Copier
-from .verdict import WINDOW, Verdict
+from .tree_pass import TreePass
+from .verdict import TREE, WINDOW, Verdict
 from .window_masks import UNBOUNDED
 from .window_pass import WindowPass, blocks_of
 
@@ -51,6 +52,10 @@ def pass_for(first: FirstPass, stored: object) -> FirstPass:
     """Return the pass that can repeat a job's ``stored`` verdict. A record of version 1 has no entry "version"."""
     if not isinstance(stored, dict):
         return first
+    if isinstance(first, TreePass):
+        if stored.get("method") == TREE:
+            return first
+        first = first.with_panels
     # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
     first = replace(first, by_segments=was_sorted_by_segments(stored), may_spill=first.may_spill and "strip" in stored)
     if stored.get("method") == STORED and first.relevance.bits is not None:  # the search of top_k depends on the flag

@@ -238,6 +238,10 @@ class PointPass(FirstPass):
             by_segments=sorts and sortability.segments is not None,
         )
 
+    def _settings_of(self, stored: Mapping[str, Any]) -> Settings | None:
+        """Return the settings of a ``stored`` verdict, if they are valid."""
+        return Settings.from_record(stored)
+
     def _first_leaf(self, sortability: Sortability, *, sorts: bool) -> int:
         """Return the number of queries in a leaf with which the search begins."""
         # Smaller leaves leave fewer pairs, but take longer to search. That pays for a plan that is used many times, and
@@ -260,7 +264,7 @@ class PointPass(FirstPass):
         return probed_keys <= min_slice_keys
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
-        settings = Settings.from_record(stored)
+        settings = self._settings_of(stored)
         has_checksum = type(stored.get("checksum")) is int  # not a bool, which ``isinstance`` would accept
         strip_rows = stored.get("strip", 0)
         if settings is None or not has_checksum or not is_strip_size(strip_rows):
@@ -301,7 +305,7 @@ class PointPass(FirstPass):
 
     def moved(self, verdict: Verdict, *, is_begun: bool) -> Verdict:
         """Return a sorted ``verdict`` with all its arrays in files. If they are already, its strips are halved."""
-        settings = Settings.from_record(verdict.to_dict())
+        settings = self._settings_of(verdict.to_dict())
         assert settings is not None
         assert verdict.order is not None
         search = self._search(settings)

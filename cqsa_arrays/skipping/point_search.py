@@ -19,6 +19,7 @@ from .search.search_settings import MAX_LEAVES, Settings, max_leaf
 from .sort.memory_table import MemoryTable
 from .sort.sorted_copies import Copier
 from .sort.sorter import Arrangement, Arranger, slot_count
+from .sort.spatial_order import CELL
 from .sortability import Sortability
 from .verdict import Verdict
 
@@ -125,8 +126,14 @@ class PointSearch:
             segments=inputs.segments,
             share_order=inputs.heads_share_order,
             table=self.table,
+            cells=self._cells,
         )
         return self._sorted_inputs(arranger.arrange())
+
+    @property
+    def _cells(self) -> tuple[int, int]:
+        """The sizes of the smallest nodes into which the queries and the keys are sorted."""
+        return CELL, CELL
 
     @property
     def _keys_for_nan(self) -> int:

@@ -109,11 +109,11 @@ class PointVerdict:
             visible = Condition(live.node, visible)
         return replace(
             verdict, live=live, visible=visible, order=order, held_bytes=self.table.held_bytes + mask_bytes,
-            points_checksum=_points_checksum(order),
+            points_checksum=points_checksum(order),
         )  # fmt: skip
 
 
-def _points_checksum(order: Order) -> int:
+def points_checksum(order: Order) -> int:
     """Return the CRC-32 of the sorted inputs on which the search rests, so that a stale one is never used."""
     checksum = 0
     for name in ("q", "k", "bias"):
