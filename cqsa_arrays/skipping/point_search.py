@@ -64,8 +64,7 @@ class PointSearch:
         slots = slot_count(self.sortability.segments)
         sides = self.sortability.inputs.sides if self.settings.sorts else ()
         empty = tuple(Arrangement.empty(side, slots, self.table.order_store()) for side in sides)
-        heads = len(self.first.queries.heads)
-        findings = Findings.read(findings_path, checksum, empty, self._collector_of_job(), heads)
+        findings = Findings.read(findings_path, checksum, empty, self._collector_of_job(), self._heads_with_runs)
         if findings is None:
             return None
         return self._verdict(self._sorted_inputs(findings.arrangements), findings.runs, strip_rows)
@@ -92,6 +91,10 @@ class PointSearch:
         moved_verdict = self._verdict(Arranged(arrangements, order), runs, strip_rows)
         assert moved_verdict is not None
         return replace(moved_verdict, version=verdict.version)
+
+    @property
+    def _heads_with_runs(self) -> int:
+        return len(self.first.queries.heads)
 
     @property
     def _copier(self) -> Copier:
