@@ -52,9 +52,9 @@ def pass_for(first: FirstPass, stored: object) -> FirstPass:
     """Return the pass that can repeat a job's ``stored`` verdict. A record of version 1 has no entry "version"."""
     if not isinstance(stored, dict):
         return first
+    if stored.get("method") == TREE:
+        return TreePass.of(first) if first.may_sort and first.relevance.bits is None else first
     if isinstance(first, TreePass):
-        if stored.get("method") == TREE:
-            return first
         first = first.with_panels
     # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
     first = replace(first, by_segments=was_sorted_by_segments(stored), may_spill=first.may_spill and "strip" in stored)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import accounting, first_pass, forecast, point_search, window_pass
+from cqsa_arrays.skipping import accounting, first_pass, forecast, point_search, tree_pass, window_pass
 from cqsa_arrays.skipping.accounting import Account, Spill
 from cqsa_arrays.skipping.search import near_keys
 from cqsa_arrays.skipping.segments import token_segments
@@ -66,9 +66,15 @@ def log_weights(rng, shape):
     return weights
 
 
+def without_trees(patch):
+    """Let ``top_k`` compute panels of near keys, as it does for formulas and in more dimensions."""
+    patch.setattr(tree_pass, "MAX_DIM", 0)
+
+
 @pytest.fixture
 def verdicts(monkeypatch):
     """Calls of any size skip. The list gets the method of each first pass, and the share of the pairs that it left."""
+    without_trees(monkeypatch)
     monkeypatch.setattr(first_pass, "MIN_TOKEN_PAIRS", dict.fromkeys(first_pass.MIN_TOKEN_PAIRS, 0))
     monkeypatch.setattr(first_pass, "MIN_SAVED_FLOPS", 0)
     monkeypatch.setattr(forecast, "MIN_FAR_SHARE", 0)

@@ -1,0 +1,201 @@
+"""``top_k`` by a k-d tree has the bits of all pairs: in memory and from files, in any budget and with any threads."""
+
+import logging
+import os
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+from support.cases.skipping_cases import CLOUDS, cloud, spill, without_trees
+
+import cqsa_arrays as cqsa
+from cqsa_arrays import Options
+from cqsa_arrays.durable import status
+from cqsa_arrays.operations.top_k import tree
+from cqsa_arrays.skipping import first_pass, tree_pass
+from cqsa_arrays.skipping.search.paged_tree import TreeSizes
+from cqsa_arrays.verification.partial import verify_partial
+
+DISTANCE = cqsa.laplacian(1)
+ALL_PAIRS = Options(skip=False)
+OTHERS = ~cqsa.window(0, 0)
+X = "x.h5:/x"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def trees(monkeypatch):
+    """The list gets the bytes of the cache of each tree that is made."""
+    made, make = [], tree.KeyTree.__init__
+
+    def recorded(self, keys, sizes, dtype, score, threads, cache_bytes=0):
+        made.append(cache_bytes)
+        make(self, keys, sizes, dtype, score, threads, cache_bytes)
+
+    monkeypatch.setattr(tree.KeyTree, "__init__", recorded)
+    return made
+
+
+@pytest.fixture
+def _any_size(monkeypatch):
+    monkeypatch.setattr(tree_pass, "tree_pairs", lambda *_: 0)
+    monkeypatch.setattr(tree, "MIN_ITEM_PAIRS", 1)
+
+
+def stored(x):
+    with h5py.File("x.h5", "w") as file:
+        file["x"] = x
+    return x
+
+
+def assert_same_bits(found, expected):
+    for one, other in zip(found, expected, strict=True):
+        assert one.dtype == other.dtype
+        np.testing.assert_array_equal(one[...], other[...])
+        assert one[...].tobytes() == other[...].tobytes()
+
+
+def drawn_points(rng, shape, dtype):
+    *heads, tokens, dim = shape
+    kind = rng.choice(CLOUDS)
+    x = np.stack([cloud(kind, rng, tokens, dim, dtype) for _ in np.ndindex(*heads)]).reshape(shape)
+    for number in (np.inf, -np.inf, np.nan, np.finfo(dtype).max / 3):
+        if rng.random() < 0.2:
+            x[rng.random(shape) < rng.choice([0.002, 0.1])] = number
+    return x
+
+
+def drawn_call(rng):
+    """Return the arguments and the keywords of a call, in which no query sees a key with NaN."""
+    dtype, dim = [("float32", 1), ("float32", 3), ("float64", 2), ("float64", 5)][rng.integers(4)]
+    batch, key_heads, heads_per_key = rng.choice([1, 1, 1, 2], 3)
+    keys = int(rng.choice([30, 1024, 2500, 5000]))
+    q = k = drawn_points(rng, (batch, key_heads, keys, dim), dtype)
+    if rng.random() < 0.5:
+        q = drawn_points(rng, (batch, key_heads * heads_per_key, int(rng.choice([21, 700, keys])), dim), dtype)
+    is_shown = ~np.isnan(k).any(axis=(1, 3))[:, None, None] & (rng.random(keys) < rng.choice([1, 1, 0.6, 0.002]))
+    masks = [] if is_shown.all() else [is_shown]
+    if keys > 1000:
+        masks += [[], [OTHERS], [~cqsa.window(40, 3)], [cqsa.lengths(keys - 99, q.shape[2] - 9)]][rng.integers(4)]
+    mask = masks[0] & masks[1] if len(masks) == 2 else (masks or [None])[0]
+    bandwidth = 10 ** rng.uniform(-2, 2, dim) if rng.random() < 0.3 else 1.0
+    score = (cqsa.gaussian if rng.random() < 0.3 else cqsa.laplacian)(bandwidth)
+    return (q, k, int(rng.choice([1, 3, 8, 13, 70]))), {"score": score, "mask": mask, "device": "cpu"}
+
+
+@pytest.mark.usefixtures("_any_size")
+@pytest.mark.parametrize("route", ["whole", "executor", "files"])
+@pytest.mark.parametrize("seed", [*range(15), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(15, 100))])
+def test_drawn_calls_have_the_bits_of_all_pairs(trees, monkeypatch, route, seed):
+    rng = np.random.default_rng([seed, len(route)])
+    arguments, keywords = drawn_call(rng)
+    expected = cqsa.top_k(*arguments, **keywords, options=ALL_PAIRS)
+    assert not trees
+    if route == "files":
+        pages = int(rng.integers(2, 4))
+        spill(monkeypatch, 100_000, 48)
+        monkeypatch.setattr(TreeSizes, "caches", lambda self, room_bytes, threads: (threads, pages))
+        keywords |= {"out": "out.h5", "memory": int(rng.integers(8, 40)) << 20}
+    options = Options(threads=int(rng.integers(1, 4)), cover="auto" if route == "whole" else "rectangular")
+    assert_same_bits(cqsa.top_k(*arguments, **keywords, options=options), expected)
+    assert trees or (expected[1] == -1).all()
+    assert all(trees) or route != "files"
+
+
+@pytest.mark.usefixtures("_any_size")
+@pytest.mark.parametrize("out", [None, "out.h5"])
+def test_a_key_with_nan_is_refused_by_its_index(trees, out):
+    x = np.random.default_rng(0).random((3000, 2))
+    x[[1234, 2000], 1] = np.nan
+    with pytest.raises(cqsa.ArgumentError, match="key 1234 has NaN"):
+        cqsa.top_k(x, x, 3, score=DISTANCE, out=out, device="cpu")
+    assert trees
+
+
+@pytest.mark.usefixtures("_any_size")
+@pytest.mark.parametrize("dtype", ["float16", "int16", ">f8"])
+@pytest.mark.parametrize("cover", ["auto", "rectangular"])
+def test_other_types_and_strided_arrays(trees, dtype, cover):
+    x = np.random.default_rng(0).integers(40, size=(3, 3000)).astype(dtype).T
+    expected = cqsa.top_k(x[::2], x, 4, score=DISTANCE, device="cpu", options=ALL_PAIRS)
+    out = tuple(np.empty((4, 1500), each.dtype).T[::-1] for each in expected)
+    cqsa.top_k(x[::2], x, 4, score=DISTANCE, device="cpu", out=out, options=Options(cover=cover))
+    assert_same_bits(out, expected)
+    assert trees
+
+
+@pytest.mark.parametrize(("queries", "keys"), [(5000, 5000), (1000, 200_000), (50_000, 2000)])
+def test_small_and_uneven_calls_search_a_tree(trees, queries, keys):
+    rng = np.random.default_rng(0)
+    cqsa.top_k(rng.random((queries, 3), "f4"), rng.random((keys, 3), "f4"), 8, score=DISTANCE, device="cpu")
+    assert trees == [0]
+
+
+@pytest.mark.parametrize(
+    "keywords",
+    [{"causal": True}, {"bias": np.zeros(5000, "f4")}, {"score": lambda squared_distance: -squared_distance}], ids=str
+)  # fmt: skip
+def test_other_masks_and_scores_keep_the_panels(trees, keywords):
+    x = np.random.default_rng(0).random((5000, 3), "f4")
+    cqsa.top_k(x, x, 2, **{"score": DISTANCE} | keywords, device="cpu")
+    assert not trees
+
+
+def test_points_beyond_the_budget_are_searched_through_files(trees, caplog):
+    x = stored(np.random.default_rng(0).random((400_000, 2)))
+    [plan] = cqsa.top_k.plan(X, X, 2, score=DISTANCE, mask=OTHERS, memory="6MiB", out="out.h5", device="cpu")
+    assert "k-d tree" in plan.may_skip
+    with caplog.at_level(logging.INFO, "cqsa_arrays"):
+        found = cqsa.top_k(X, X, 2, score=DISTANCE, mask=OTHERS, memory="6MiB", out="out.h5", device="cpu")
+    [cache_bytes] = trees
+    assert 0 < cache_bytes < x.nbytes / 4
+    assert "searches a k-d tree" in caplog.text
+    assert "of the pairs" not in caplog.text
+    expected = cqsa.top_k(x[:200], x, 2, score=DISTANCE, mask=OTHERS, device="cpu", options=ALL_PAIRS)
+    assert_same_bits([each[:200] for each in found], expected)
+
+
+def stopped_job(**keywords):
+    """Begin a job of three lanes, and compute the first."""
+    options = Options(durable=True, lanes=3, max_time=1e-9)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.top_k(X, X, 30, score=DISTANCE, out="out.h5", device="cpu", options=options, **keywords)
+    cqsa.run_lane("out.h5", device="cpu")
+
+
+@pytest.mark.parametrize(("first", "then", "loses_order"), [("1GiB", "8MiB", False), ("8MiB", "1GiB", True)])
+def test_a_stopped_job_continues_in_another_budget(trees, monkeypatch, first, then, loses_order):
+    x = stored(cloud("duplicates", np.random.default_rng(0), 20_000, 2, "float64"))
+    mask = OTHERS & cqsa.lengths(19_000, 15_000)
+    stopped_job(memory=first, mask=mask)
+    now = status.job_status("out.h5")
+    assert 0.1 < now.done_pairs / now.pairs < 0.6
+    assert verify_partial("out.h5", rows=16).passed
+    if loses_order:
+        [findings] = Path("out.h5.job").glob("*/findings")
+        findings.unlink()
+    without_trees(monkeypatch)  # a job keeps its way, even if a new call would not take it
+    trees.clear()
+    found = cqsa.resume("out.h5", memory=then, device="cpu")
+    assert trees
+    assert_same_bits(found, cqsa.top_k(x, x, 30, score=DISTANCE, mask=mask, device="cpu", options=ALL_PAIRS))
+    assert sorted(os.listdir()) == ["out.h5", "x.h5"]
+
+
+@pytest.mark.parametrize("skips", [True, False])
+def test_a_job_that_began_with_panels_keeps_them(trees, monkeypatch, skips):
+    x = stored(np.random.default_rng(0).random((12_000, 2)))
+    with monkeypatch.context() as patch:
+        without_trees(patch)
+        patch.setattr(first_pass, "MIN_SAVED_FLOPS", 0 if skips else np.inf)
+        stopped_job()
+    assert bool(list(Path("out.h5.job").glob("*/findings"))) == skips
+    found = cqsa.resume("out.h5", device="cpu")
+    assert not trees
+    assert_same_bits(found, cqsa.top_k(x, x, 30, score=DISTANCE, device="cpu"))
+    assert trees
