@@ -170,6 +170,10 @@ def top_k() -> Iterator[Case]:
     call = partial(cqsa.top_k, vectors[:1], vectors[1:], 10, **ONE_THREAD)
     switched_off = replacing("operations.top_k.cpu.MAX_SINGLE_ROWS", 0)
     yield Case("top_k of single rows", "1 query, 50,000 keys, D = 384", call, switched_off)
+    points = normal(50_000, 3)
+    call = partial(cqsa.top_k, points, points, 8, score=cqsa.laplacian(1.0), **ONE_THREAD)
+    switched_off = replacing("skipping.tree_pass.MAX_DIM", 0)
+    yield Case("tree of top_k", "8 neighbours of 50,000 points, D = 3", call, switched_off)
 
 
 def error_bounds() -> Iterator[Case]:

@@ -3,6 +3,7 @@
 import h5py
 import numpy as np
 import pytest
+from support.cases.skipping_cases import without_trees
 from support.cases.skipping_cases import epanechnikov, matern
 
 import cqsa_arrays as cqsa
@@ -31,6 +32,7 @@ def live_share(monkeypatch):
         return None
 
     monkeypatch.setattr(point_pass.PointPass, "_decide", stop)
+    without_trees(monkeypatch)
     return share_of
 
 

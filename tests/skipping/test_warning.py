@@ -6,6 +6,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from support.cases.skipping_cases import without_trees
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.advice import skipping_warning
@@ -212,7 +213,10 @@ def with_radii(count):
     ("name", "width", "memory"),
     [("top_k", 0.002, 14), ("radii", 0, 18), ("gradients", 0.006, 19), ("kernel matrix", 0.002, 36)],
 )
-def test_doubled_leaves_get_one_warning_with_a_budget_that_ends_the_doubling(doublings, caplog, name, width, memory):
+def test_doubled_leaves_get_one_warning_with_a_budget_that_ends_the_doubling(
+    doublings, monkeypatch, caplog, name, width, memory
+):
+    without_trees(monkeypatch)
     x = np.random.default_rng(1).random((200_000, 3), "f")
     score = cqsa.gaussian(width) if width else None
     call = partial(COARSE_CALLS[name], x, score=score, device="cpu", options=cqsa.Options(threads=1))
