@@ -3,8 +3,7 @@
 import h5py
 import numpy as np
 import pytest
-from support.cases.skipping_cases import without_trees
-from support.cases.skipping_cases import epanechnikov, matern
+from support.cases.skipping_cases import epanechnikov, matern, without_trees
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.skipping import point_pass

@@ -4,6 +4,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
+from support.cases.skipping_cases import without_trees
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.skipping import first_pass
@@ -216,6 +217,7 @@ def share_of(monkeypatch):
             call.run()
         return min(searched.value.args[0] / (call.heads * TOKENS**2), 1)
 
+    without_trees(monkeypatch)
     monkeypatch.setattr(first_pass.FirstPass, "run", stop)
     monkeypatch.setattr("cqsa_arrays.calls.run.make_ready", all_pairs)
     monkeypatch.setattr("cqsa_arrays.calls.run.plan_whole", all_pairs)
