@@ -11,7 +11,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from ..planner import Group, Plan
+from ..planner import Group, Plan, Problem
 from ..planner.groups import COLUMNS, ROWS, WHOLE
 from ..planner.kernel import InputBlock, Part
 from ..planner.protocols import Scored

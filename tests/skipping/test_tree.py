@@ -173,7 +173,7 @@ def test_a_stopped_job_continues_in_another_budget(trees, monkeypatch, first, th
     x = stored(cloud("duplicates", np.random.default_rng(0), 20_000, 2, "float64"))
     mask = OTHERS & cqsa.lengths(19_000, 15_000)
     stopped_job(memory=first, mask=mask)
-    now = status.status("out.h5")
+    now = status("out.h5")
     assert 0.1 < now.done_pairs / now.pairs < 0.6
     assert verify_partial("out.h5", rows=16).passed
     if loses_order:
