@@ -6,7 +6,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
 
 from .cupy_internals import library_errors, pool_error, runtime_error
@@ -120,8 +120,10 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
             raise DeviceMemoryError(message, free_bytes) from error
         finally:
             # Switching back opens the previous GPU, which may be full or exclusive. Keep the result if that fails.
-            with suppress(runtime_error()):
+            try:  # ``suppress`` would look for the class of the error in every call
                 device.__exit__()
+            except runtime_error():
+                pass
     except library_errors() as error:
         raise DeviceError(f"cuda:{index}: {error}. The run was stopped. ", USE_THE_CPU) from error
     except OSError as error:

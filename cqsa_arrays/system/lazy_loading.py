@@ -11,6 +11,7 @@ from __future__ import annotations
 # our lock. The handler that is registered last is called first, so these modules are imported first.
 import concurrent.futures.thread  # noqa: F401
 import logging  # noqa: F401
+import sys
 import threading
 from collections.abc import Callable
 from functools import cache, wraps
@@ -61,5 +62,5 @@ class LazyModule:
         if attribute.startswith("__"):  # doctest and inspect probe all globals of a module
             raise AttributeError(attribute)
         preload(self._name)
-        module = import_module(self._name)  # as a statement would, it notices a changed ``sys.modules``
+        module = sys.modules.get(self._name) or import_module(self._name)  # like a statement, it notices a removal
         return getattr(module, attribute)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import cupy
+import numpy as np
 
 from ...kernels.cuda import recording
 from ...kernels.cuda.uploads import keeping_sources, staging_bytes
@@ -59,9 +60,14 @@ def uploaded(source: TokenSource) -> Any:
     staged = staging_bytes(size_bytes).view(source.dtype).reshape(source.shape)
     batches, heads, tokens, _ = source.shape
     source.read(Range(0, batches), Range(0, heads), Range(0, tokens), staged)
-    array = empty_like(source)
+    return uploaded_table(staged)
+
+
+def uploaded_table(table: np.ndarray) -> Any:
+    """Return a contiguous array that never changes on the current GPU, without waiting."""
+    array = cupy.empty(table.shape, table.dtype)
     with keeping_sources():
-        recording.upload(array.data.ptr, staged)
+        recording.upload(array.data.ptr, table)
     return array
 
 

@@ -61,7 +61,7 @@ def live_bounds(mask: Mask, rows: Range, blocks: Sequence[KeyBlock]) -> list[Dia
 
 def _head_bounds(mask: HeadMasks, number: int, rows: Range) -> Bounds:
     """Return layer ``number`` of each mask. Rows see nothing in a layer that their mask lacks."""
-    are_diagonals = _has_only_diagonals(mask)
+    are_diagonals = has_only_diagonals(mask)
     if isinstance(mask, EntryBands):
         return Bounds(mask.bounds(Range(0, 1) if are_diagonals else rows)[:, :, None], are_diagonals)
     if isinstance(mask, EntryLayers):
@@ -84,12 +84,15 @@ def _head_bounds(mask: HeadMasks, number: int, rows: Range) -> Bounds:
 _cached_head_bounds = plan_cache(maxsize=2)(_head_bounds)
 
 
-@plan_cache(maxsize=4)  # the planner calls this for each candidate plan
-def _has_only_diagonals(mask: HeadMasks) -> bool:
+def has_only_diagonals(mask: Mask) -> bool:
+    """Whether ``mask`` has a causal mask or a window for each batch entry or head."""
     if isinstance(mask, EntryBands):
         return mask.has_only_diagonals
-    if isinstance(mask, EntryLayers):
-        return False
+    return isinstance(mask, HeadMasks) and not isinstance(mask, EntryLayers) and _are_all_diagonals(mask)
+
+
+@plan_cache(maxsize=4)  # the planner calls this for each candidate plan
+def _are_all_diagonals(mask: HeadMasks) -> bool:
     return all(diagonals_of(layer) for row in mask.masks for head_mask in row for layer in head_mask.layers)
 
 
@@ -104,8 +107,7 @@ def slot_shape(mask: Mask, heads: int, heads_per_entry: int, rows: int) -> tuple
     The launch has ``rows`` rows in each of ``heads`` heads: whole batch entries, or a part of one.
     """
     masks = mask.count(max(1, heads // heads_per_entry), min(heads, heads_per_entry))
-    intervals = intervals_of(mask)
-    are_diagonals = masks > 1 and isinstance(intervals, HeadMasks) and _has_only_diagonals(intervals)
+    are_diagonals = masks > 1 and has_only_diagonals(intervals_of(mask))
     return masks, 2 if are_diagonals else 2 * rows
 
 

@@ -38,7 +38,7 @@ from .mask_filler import FilledTile, MaskFiller, MaskScratch
 from .parts import in_parts, in_waves, is_one_run, key_count, sliced
 from .score import code_of, is_scored, layout_of, numbers_of
 from .score_memory import ScoreMemory
-from .tensor_maps import tensor_maps
+from .tensor_maps import TensorMaps, tensor_maps
 from .variant import FORWARD, Variant
 from .variants import variant_for
 
@@ -67,7 +67,7 @@ class Launch:
         row_blocks = ceil_div(entry.query_tokens, variant.block_rows)
         blocks = row_blocks * entry.heads * entry.batches * max(1, entry.parts)
         function = load(variant, device_index).function
-        maps_of = functools.partial(_maps_of, variant) if variant.uses_maps else None
+        maps_of = functools.partial(_maps_of, TensorMaps(entry, variant)) if variant.uses_maps else None
         return cls(function, blocks, variant.threads, variant.shared_bytes, call, maps_of)
 
     def start(self) -> None:
@@ -75,8 +75,8 @@ class Launch:
         recording.launch(self.function, self.blocks, self.threads, [self.call], self.shared_bytes, self.maps_of)
 
 
-def _maps_of(variant: Variant, call: np.ndarray) -> np.ndarray:
-    maps = tensor_maps(fields_of(call), variant)
+def _maps_of(maker: TensorMaps, call: np.ndarray) -> np.ndarray:
+    maps = maker.of(fields_of(call))
     assert maps is not None, "``CudaKernel.launches`` chooses another variant for such strides"
     return maps
 
@@ -152,6 +152,7 @@ class CudaKernel:
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
         max_keys: int | None = None,
+        bounds: Bounds | None = None,
     ) -> object:
         """Queue the merge of ``blocks`` into ``state``. Return the host arrays that must live until that is done.
 
@@ -160,12 +161,13 @@ class CudaKernel:
         mask, or each of its tiles, takes at least one. ``loaded`` is called before the first launch, and makes the
         stream wait for the blocks. ``masks`` are the boolean arrays to which the mask of ``attention`` refers.
         They and ``bias`` begin at ``first_key``.
-        A launch takes at most ``max_keys`` keys, and further launches take the rest.
+        A launch takes at most ``max_keys`` keys, and further launches take the rest. ``bounds`` are on the device
+        already, and replace those of a mask with one layer.
         """
         if self._mask_scratch is None:  # the kernel itself reads intervals, and a mask that is a single array
             calls, copied = self.calls(
                 queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
-                mask=masks[0] if masks else None, first_key=first_key, max_keys=max_keys,
+                mask=masks[0] if masks else None, first_key=first_key, max_keys=max_keys, bounds=bounds,
             )  # fmt: skip
             loaded()
             self._start(calls)
@@ -218,6 +220,7 @@ class CudaKernel:
         fresh: bool = False,
         finish: Finish | None = None,
         max_keys: int | None = None,
+        bounds: Bounds | None = None,
     ) -> tuple[list[np.ndarray], object]:
         """Return the arguments of the launches for ``accumulate``, and the host arrays that are being copied for them.
 
@@ -233,7 +236,9 @@ class CudaKernel:
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         bias, mask = (a if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
         seen: list[Diagonals | Bounds]  # for each layer of the mask: which keys each row sees
-        if tile is None:
+        if bounds is not None:
+            seen = [bounds]
+        elif tile is None:
             seen = [on_device(layer, self._bounds) for layer in live_bounds(attention.mask, rows, blocks)]
         else:
             seen = [tile.seen]

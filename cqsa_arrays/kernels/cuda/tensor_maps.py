@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import struct
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -26,30 +26,55 @@ _NO_MAP = bytes(_MAP_BYTES)
 _ARGUMENT = np.dtype((np.void, 3 * _MAP_BYTES))
 
 
+class _Operand(NamedTuple):
+    """The arguments of ``_map``, with only the ``tokens`` of each piece."""
+
+    tokens: list[int]
+    stride: int
+    outer: tuple[tuple[int, int], ...]
+    columns: int
+    tile_tokens: int
+
+
+class TensorMaps:
+    """Makes ``struct TensorMaps`` for calls that differ from the fields ``entry`` only in their addresses."""
+
+    def __init__(self, entry: Any, variant: Variant) -> None:
+        def operand(tokens: list[int], heads: int, strides: Any, columns: int, tile_tokens: int) -> _Operand:
+            outer = (entry.batches, strides.batch), (heads, strides.head)
+            return _Operand(tokens, strides.token, outer, columns, tile_tokens)
+
+        key_heads = entry.heads // entry.heads_per_key
+        keys = [piece.tokens for piece in entry.pieces[: entry.piece_count]]
+        self._operands = (
+            operand([entry.query_tokens], entry.heads, entry.query_strides, entry.head_dim, variant.block_rows),
+            operand(keys, key_heads, entry.key_strides, entry.head_dim, variant.block_keys),
+            operand(keys, key_heads, entry.value_strides, entry.value_dim, variant.block_keys),
+        )
+
+    def of(self, entry: Any) -> np.ndarray | None:
+        """Return the maps for the addresses in the fields of a call.
+
+        Return None if a map cannot describe an operand: its tokens do not ascend in memory, or its heads lie over
+        32 GiB apart in steps of only 16 bytes.
+        """
+        pieces = entry.pieces[: entry.piece_count]
+        if not pieces:
+            return np.zeros(1, _ARGUMENT)
+        all_addresses = [entry.queries], [piece.keys for piece in pieces], [piece.values for piece in pieces]
+        maps = b""
+        for addresses, (tokens, stride, outer, columns, tile_tokens) in zip(all_addresses, self._operands, strict=True):
+            runs = tuple(zip(addresses, tokens, strict=True))
+            packed = _map(runs, stride, outer, columns, tile_tokens) if columns else _NO_MAP
+            if packed is None:
+                return None
+            maps += packed
+        return np.frombuffer(maps, _ARGUMENT)
+
+
 def tensor_maps(entry: Any, variant: Variant) -> np.ndarray | None:
-    """Return ``struct TensorMaps`` for the fields of a call.
-
-    Return None if a map cannot describe an operand: its tokens do not ascend in memory, or its heads lie over 32 GiB
-    apart in steps of only 16 bytes.
-    """
-    pieces = entry.pieces[: entry.piece_count]
-    if not pieces:
-        return np.zeros(1, _ARGUMENT)
-
-    def map_of(runs: tuple[tuple[int, int], ...], heads: int, strides: Any, columns: int, tile: int) -> bytes | None:
-        outer = (entry.batches, strides.batch), (heads, strides.head)
-        return _map(runs, strides.token, outer, columns, tile) if columns else _NO_MAP
-
-    key_heads = entry.heads // entry.heads_per_key
-    queries = ((entry.queries, entry.query_tokens),)
-    keys = tuple((piece.keys, piece.tokens) for piece in pieces)
-    values = tuple((piece.values, piece.tokens) for piece in pieces)
-    maps = (
-        map_of(queries, entry.heads, entry.query_strides, entry.head_dim, variant.block_rows),
-        map_of(keys, key_heads, entry.key_strides, entry.head_dim, variant.block_keys),
-        map_of(values, key_heads, entry.value_strides, entry.value_dim, variant.block_keys),
-    )
-    return None if None in maps else np.frombuffer(b"".join(filter(None, maps)), _ARGUMENT)
+    """Return ``struct TensorMaps`` for the fields of a call; None as for ``TensorMaps.of``."""
+    return TensorMaps(entry, variant).of(entry)
 
 
 @lru_cache(maxsize=256)  # jobs use the same slots again and again

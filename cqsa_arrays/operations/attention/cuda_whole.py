@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from ...engine.cuda.self_test import ProbeSpec, require_self_test
 from ...kernels.base import KeyBlock
 from ...kernels.cuda import recording
-from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
+from ...kernels.cuda.bounds import BOUND_SLOTS, Bounds, bounded_layers, has_only_diagonals, slot_shape
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.mask_filler import MaskScratch
@@ -105,7 +105,12 @@ class DeviceWhole:
         self.size_bytes = reals * itemsize + BOUND_SLOTS * bounds_bytes + tile_bytes + 5 * DEVICE_ALIGNMENT
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        """Queue the launches. An input "bounds" replaces those of the mask; see ``calls/cached/entry_bounds.py``."""
         q, k = inputs["q"], inputs["k"]
+        bounds = None
+        if "bounds" in inputs:
+            given = inputs["bounds"]
+            bounds = Bounds(given, has_only_diagonals(self.attention.mask), given.data.ptr)
         out: Any = outputs.get("out")
         lse = outputs.get("lse")
         fields = []  # acc, m and l, if the call needs a state
@@ -114,7 +119,7 @@ class DeviceWhole:
             fields = [acc, outputs["m"], outputs["l"]]
         elif lse is not None:
             out = lse[..., None]  # a placeholder: without values, nothing is written to it
-        kernel = self._kernel_with_workspace(inputs.get("tables"))
+        kernel = self._kernel_with_workspace(inputs.get("tables"), has_bounds=bounds is not None)
         v = inputs["v"] if "v" in inputs else k[..., :0]
         if self._keeps_state and not fields:
             accumulates_in_out = lse is None and out.dtype == self._real
@@ -125,7 +130,7 @@ class DeviceWhole:
         with keeping_sources():
             kernel.accumulate(
                 q, self._section.first_row, blocks, state, attention=self.attention, bias=inputs.get("bias"),
-                masks=[inputs[name] for name in self._mask_names], fresh=True,
+                masks=[inputs[name] for name in self._mask_names], fresh=True, bounds=bounds,
                 finish=None if fields else Finish(out, None, self._empty_value),
             )  # fmt: skip
         if state is not None and out is not None:
@@ -139,7 +144,7 @@ class DeviceWhole:
             return ScoreMemory.of(score, arrays, slot_count=1)
         return ScoreMemory(deque(arrays), DeviceTables(score, tables, is_loaded=True))
 
-    def _kernel_with_workspace(self, tables: Any | None) -> CudaKernel:
+    def _kernel_with_workspace(self, tables: Any | None, *, has_bounds: bool) -> CudaKernel:
         """Allocate one slot of each kind, which is enough because the launches of a stream follow each other."""
         spec = ProbeSpec(self.head_dim, self.value_dim, self.attention, self.bias_dtype)
         bounds_shape = self._bounded_layers, *self._bounds_shape
@@ -150,7 +155,7 @@ class DeviceWhole:
             mask_scratch=MaskScratch(recording.empty(tiling.size_bytes, bool), tiling) if tiling else None,
             pairs=self.bias_dtype, rows=self._rows_per_key_head, part_keys=self._part_keys,
             check=partial(require_self_test, spec),
-            bounds=list(recording.empty(bounds_shape, "i8")) if self._bounded_layers else (),
+            bounds=list(recording.empty(bounds_shape, "i8")) if self._bounded_layers and not has_bounds else (),
             numbers=self._score_memory(tables),
             partial=[recording.empty(self._partial_size, self._real)] if self._partial_size else (),
             scores=[recording.empty(self._scores_size, self._real)] if self._scores_size else (),

@@ -25,6 +25,8 @@ from .tables import END, MAX_TOKENS, NOTHING, SLICE_PIECES, Table
 
 # The finite numbers of ``Limits`` are smaller than this, so that no sum of them comes near ``END``.
 MAX_LIMIT = 1 << 56
+# The bounds of a row that sees no key.
+_NO_KEYS = np.array([END, -END], np.int64)[:, None, None]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -241,21 +243,28 @@ class EntryBands(EntryTables):
         limits = self.limits
         return limits.low is None and limits.keys is None and limits.queries is None
 
-    @property
+    @lazy_attribute
     def has_only_diagonals(self) -> bool:
         """Whether each entry is a causal mask or a window."""
+        if self.limits.keys is not None or self.limits.queries is not None:
+            return False
         low, high, _, _ = self.numbers
-        is_padded = self.limits.keys is not None or self.limits.queries is not None
-        return not is_padded and self.sizes[2:] == (ANY, ANY) and bool((low < high).all())
+        return self.sizes[2:] == (ANY, ANY) and bool((low < high).all())
 
     def bounds(self, rows: Range) -> NDArray[np.int64]:
         """Return the first key of each row, and the one after its last: (2, entries, rows)."""
-        low, high, keys, queries = self.numbers[:, :, None]
+        limits = self.limits
         tokens = np.arange(rows.start, rows.stop)
-        sees_nothing = (tokens >= queries) | (low >= high)
-        first = low if self.limits.low is None else low + tokens
-        stop = np.minimum(high + tokens, keys)
-        return np.stack([np.where(sees_nothing, END, first), np.where(sees_nothing, -END, stop)])
+        bounds = np.empty((2, self.shape[0], len(tokens)), np.int64)
+        bounds[0] = -END if limits.low is None else limits.low[:, None] + tokens
+        bounds[1] = END if limits.keys is None else limits.keys[:, None]
+        if limits.high is not None:
+            np.minimum(bounds[1], limits.high[:, None] + tokens, out=bounds[1])
+        if limits.queries is not None:
+            np.copyto(bounds, _NO_KEYS, where=tokens >= limits.queries[:, None])
+        if limits.low is not None and limits.high is not None:
+            np.copyto(bounds, _NO_KEYS, where=(limits.low >= limits.high)[:, None])
+        return bounds
 
     @lazy_attribute
     def joined_tables(self) -> tuple[Table, NDArray[np.int64]]:

@@ -36,7 +36,8 @@ def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
     >>> as_integers([0, 0, 1], "query_ids", "")
     array([0, 0, 1])
     """
-    array = describe_argument(values, argument).values()
+    is_plain = type(values) is np.ndarray and values.dtype.kind == "i"  # as the lengths in each step of a decoder
+    array = values if is_plain else describe_argument(values, argument).values()
     check_integers(array, argument, remedy)
     return array.astype(np.int64)
 
