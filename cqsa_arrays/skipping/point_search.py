@@ -156,7 +156,7 @@ class PointSearch:
         if not arrangements:
             return Arranged((), None)
         orders = [arrangement.order for arrangement in arrangements]
-        order = self._copier.copy(orders, self.first.outputs)
+        order = self._copier.copy(orders, self.first.outputs, [arrangement.points for arrangement in arrangements])
         mask = self.sortability.mask
         if mask.has_windows:
             queries = self.first.queries

@@ -91,7 +91,15 @@ def test_numpy_gives_the_plain_order_if_the_compiler_is_refused(seed, monkeypatc
 
 @pytest.mark.parametrize("seed", range(36))
 def test_the_sort_through_files_gives_the_plain_order(seed):
-    check_drawn_case(seed, lambda task: file_sort.FileSorter(task, 5000, None))
+    made = []
+
+    def make_sorter(task):
+        made.extend([task, Store(cache_bytes=0).array(task.side.points.shape[2:], task.side.dtype)])
+        return file_sort.FileSorter(*made, 3000, None)
+
+    check_drawn_case(seed, make_sorter)
+    task, sorted_points = made
+    np.testing.assert_array_equal(sorted_points[:], task.read(Range(0, task.side.tokens))[task.order[:]])
 
 
 @pytest.mark.parametrize("hidden", ["avx512", "avx"])

@@ -27,7 +27,7 @@ class Findings(NamedTuple):
     def _pieces(self) -> Iterator[np.ndarray]:
         """The contents of the file. The shapes of its arrays follow from the problem, and from the counts of runs."""
         for arrangement in self.arrangements:
-            for array in map(flat, arrangement):
+            for array in map(flat, arrangement.stored):
                 yield from (array[piece] for piece in each_piece(array))
         yield np.array([len(runs[0]) for runs in self.runs], _RUN)
         for runs in self.runs:
@@ -57,7 +57,7 @@ class Findings(NamedTuple):
                     return None
                 file.seek(0)
                 for arrangement in arrangements:
-                    for array in arrangement:
+                    for array in arrangement.stored:
                         _fill(flat(array), file)
                 counts = _read(file, heads, _RUN).tolist()
                 runs = [collector.collect(_stored_runs(file, count)) for count in counts]

@@ -1,30 +1,33 @@
 """Sorts the tokens of a head that does not fit in memory, into the same order as ``spatial_order.py`` does.
 
-A node that is too large is split from one file into another. Smaller ones are loaded, and finished in memory.
+A node that is too large is split from one file into another. Smaller ones are loaded, and finished in memory. The
+sorted points are left in a file, so they need not be copied again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import NamedTuple, cast
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..inputs.file_arrays import FileArray, Store, part_of
-from ..inputs.reading import Resources, Side, each_block
+from ...system.caches import lazy_attribute
+from ...system.maps import allocate
+from ..inputs.file_arrays import Array, Store, part_of
+from ..inputs.reading import Side, each_block
 from ..inputs.scratch import ScratchFile
-from .permutation import PlacedRows, permuted
+from .permutation import PLACE_BYTES, PlacedRows, permuted
 from .spatial_order import (
     Columns,
+    Partition,
     SortTask,
-    Split,
     column_bytes,
     flipped,
-    integers_for,
     node_size,
-    partition,
     sample_places,
+    select,
     sort_in_space,
     widest_axes,
 )
@@ -32,39 +35,32 @@ from .spatial_order import (
 # No more tokens are loaded at once, so that an interrupt waits for less than a second.
 MAX_LOADED_TOKENS = 1 << 23
 MIN_LOADED_TOKENS = 64
-# Each pass of a search for a median finds this many of its bits.
+# Points are read and written in blocks of this many slices, but no larger than the cache holds with their copies.
+BLOCK_SLICES = 3
+MAX_BLOCK_BYTES = 384 << 10
+# Each pass that counts the keys of a node finds this many bits of their median.
 PASS_BITS = 12
 
+# Reads the coordinates of a node along one axis, a block at a time.
+type KeyReader = Callable[[], Iterator[np.ndarray]]
 
-class _FileColumns(NamedTuple):
-    """``Columns`` in a file, without a spare one."""
 
-    coordinates: list[FileArray]
-    tokens: FileArray
+class _Records(NamedTuple):
+    """Some ``points`` (n, D) and their ``tokens``."""
 
-    @classmethod
-    def empty(cls, side: Side, scratch: str | None) -> _FileColumns:
-        store = Store(scratch, cache_bytes=0)
-        coordinates = cast(FileArray, store.array((side.points.shape[3], side.tokens), integers_for(side.dtype)))
-        tokens = cast(FileArray, store.array((side.tokens,), np.int32))
-        return cls([coordinates[axis] for axis in range(len(coordinates))], tokens)
+    points: Array
+    tokens: Array
 
-    def part(self, places: Range) -> list[FileArray]:
-        """Return some ``places`` of the coordinates, and then of the tokens."""
-        return [cast(FileArray, part_of(column, places)) for column in (*self.coordinates, self.tokens)]
-
-    def put(self, places: Range, points: np.ndarray, tokens: np.ndarray) -> None:
-        for column, numbers in zip(self.coordinates, flipped(points).T, strict=True):
-            column[places.slice] = numbers
-        self.tokens[places.slice] = tokens
+    def part(self, places: Range) -> _Records:
+        return _Records(part_of(self.points, places), part_of(self.tokens, places))
 
 
 class _Node(NamedTuple):
-    """Some places ``in_tree``, which begins at the place ``origin`` of a head, and the ``file`` with their points."""
+    """Some places ``in_tree``, which begins at the place ``origin`` of a head. They may lie in the spare file."""
 
     in_tree: Range
     origin: int
-    file: int
+    is_in_spare: bool
 
     @property
     def places(self) -> Range:
@@ -72,33 +68,41 @@ class _Node(NamedTuple):
 
 
 class FileSorter:
-    """A ``Sorter`` that takes ``room_bytes`` of memory, and two files in ``scratch``."""
+    """A ``Sorter`` that also writes the sorted ``points``. It takes ``room_bytes``, and a file in ``scratch``."""
 
-    def __init__(self, task: SortTask, room_bytes: int, scratch: str | None) -> None:
+    def __init__(self, task: SortTask, points: Array, room_bytes: int, scratch: str | None) -> None:
         self._task = task
+        self._result = _Records(points, task.order)
         self._room_bytes = room_bytes
         self._scratch = scratch
-        self._files = [_FileColumns.empty(task.side, scratch)]
         self._max_tokens = min(max(room_bytes // column_bytes(task.side), MIN_LOADED_TOKENS), MAX_LOADED_TOKENS)
-        self._loaded: Columns | None = None
+        block_bytes = min(BLOCK_SLICES * task.resources.slice_bytes, MAX_BLOCK_BYTES)
+        self._block_tokens = max(1, block_bytes // max(task.side.point_bytes, 8 * BLOCK_SLICES))
 
     @staticmethod
-    def disk_bytes(side: Side) -> int:
-        return 2 * side.tokens * (8 + side.point_bytes)
+    def disk_bytes(sides: Sequence[Side]) -> int:
+        """Return the most disk space that sorting some ``sides`` takes: their points, and the work on one head."""
+        points_bytes = sum(len(side.heads) * side.tokens * side.point_bytes for side in sides)
+        return points_bytes + max((side.tokens * (side.point_bytes + 4 + PLACE_BYTES) for side in sides), default=0)
+
+    @lazy_attribute
+    def _spare(self) -> _Records:
+        store = Store(self._scratch, cache_bytes=0)
+        return _Records(*(store.array(array.shape, array.dtype) for array in self._result))
 
     def begin(self, *, has_places: bool) -> None:
         task = self._task
 
         def put(places: Range, points: np.ndarray, tokens: np.ndarray) -> None:
-            self._files[0].put(places, points, tokens)
-            task.order[places.slice] = tokens  # those that are not sorted in space keep these places
+            self._result.points[places.slice] = points
+            self._result.tokens[places.slice] = tokens
 
         if has_places:
             for places, records in self._placed_records():
                 put(places, records["point"], records["token"])
         else:
-            task.resources.map(lambda some: put(some, task.read(some), _numbers(some)), task.slices)
-        self._files.append(_FileColumns.empty(task.side, self._scratch))
+            blocks = Range(0, task.side.tokens).split(self._block_tokens)
+            task.resources.map(lambda some: put(some, task.read(some), _numbers(some)), blocks)
 
     def _placed_records(self) -> Iterator[tuple[Range, np.ndarray]]:
         """Yield the points and tokens at the places that the order holds. It is read before the first is yielded."""
@@ -115,96 +119,138 @@ class FileSorter:
         room_bytes = max(self._room_bytes // 2, task.resources.slice_bytes)
         file = ScratchFile(self._scratch)
         for places, rows in permuted(map(read, task.slices), task.side.tokens, record.itemsize, room_bytes, file):
-            for some in task.resources.slices(len(places), record.itemsize):
+            for some in self._blocks(len(places)):
                 yield some.shifted(places.start), rows[some.slice].view(record)[:, 0]
-                task.resources.advance(0)
 
     def sort_in_space(self, tree: Range, groups: Sequence[Range]) -> None:
-        nodes = [_Node(group, tree.start, 0) for group in groups]
+        resources = self._task.resources
+        nodes = [_Node(group, tree.start, is_in_spare=False) for group in groups]
+        small_nodes = []
         while nodes:
-            large_nodes = []
-            for node in nodes:
-                if len(node.in_tree) > self._max_tokens and node_size(node.in_tree, self._task.cell) > self._task.cell:
-                    large_nodes.append(node)
-                else:
-                    self._finish(node)
-            nodes = [half for halves in self._task.resources.map(self._split, large_nodes) for half in halves]
+            small_nodes += [node for node in nodes if not self._must_split(node)]
+            nodes = [node for node in nodes if self._must_split(node)]
+            if nodes:
+                split = partial(self._split, self._spare, self._room_bytes // min(resources.threads, len(nodes)))
+                nodes = [half for halves in resources.map(split, nodes) for half in halves]
+        tokens = min(max(len(node.in_tree) for node in small_nodes), self._max_tokens)
+        columns = Columns.empty(tokens, len(self._task.factors), self._task.side.dtype)
+        for node in small_nodes:
+            for in_tree in node.in_tree.split(tokens):  # only a cell can be larger
+                self._finish(node._replace(in_tree=in_tree), columns.part(Range(0, len(in_tree))))
 
     def end(self) -> None:
         """The order is written already."""
 
-    def _split(self, node: _Node) -> list[_Node]:
-        """Split a ``node`` into the other file, and return its halves."""
-        task = self._task
-        places = node.places
-        halves = node.in_tree.split_at_multiples(node_size(node.in_tree, task.cell) // 2)
-        sources = self._files[node.file].part(places)
-        sampled = sample_places(len(places)).tolist()
-        sample = np.array([[column[place : place + 1].item() for place in sampled] for column in sources[:-1]])
-        [axis] = widest_axes(sample.astype(sources[0].dtype)[:, None], task.factors)
-        keys = sources[axis]
-        split = _find_split(keys, len(halves[0]), sample[axis], task.resources)
-        targets = self._files[1 - node.file].part(places)
-        partition(keys, split, sources, targets, task.resources)
-        return [_Node(half, node.origin, 1 - node.file) for half in halves]
+    def _must_split(self, node: _Node) -> bool:
+        return len(node.in_tree) > self._max_tokens and node_size(node.in_tree, self._task.cell) > self._task.cell
 
-    def _finish(self, node: _Node) -> None:
-        """Sort all remaining levels of a ``node`` in memory, and write its order."""
+    def _blocks(self, tokens: int) -> Iterator[Range]:
+        for some in each_block(Range(0, tokens), self._block_tokens):
+            self._task.resources.advance(0)
+            yield some
+
+    def _split(self, spare: _Records, room_bytes: int, node: _Node) -> list[_Node]:
+        """Split a ``node`` into the other file, and return its halves."""
+        source, target = (spare, self._result) if node.is_in_spare else (self._result, spare)
+        points, tokens = source.part(node.places)
+        halves = node.in_tree.split_at_multiples(node_size(node.in_tree, self._task.cell) // 2)
+        left_count = len(halves[0])
+        sample = flipped(np.concatenate([points[place : place + 1] for place in sample_places(len(points)).tolist()]))
+        [axis] = widest_axes(sample.T[:, None], self._task.factors)
+
+        def read_keys() -> Iterator[np.ndarray]:
+            return (_keys(points[some.slice], axis) for some in self._blocks(len(points)))
+
+        max_keys = min(max(room_bytes // sample.itemsize, MIN_LOADED_TOKENS), MAX_LOADED_TOKENS)
+        median, ties = self._median(read_keys, len(points), left_count, sample[:, axis], max_keys)
+        partition = Partition(target.part(node.places), left_count, median, ties)
+        for some in self._blocks(len(points)):
+            block = points[some.slice]
+            partition.move(_keys(block, axis), [block, tokens[some.slice]])
+        return [_Node(half, node.origin, not node.is_in_spare) for half in halves]
+
+    def _median(
+        self, read_keys: KeyReader, count: int, rank: int, sample: np.ndarray, max_keys: int
+    ) -> tuple[int, int]:
+        """Return what ``select`` would, for ``count`` keys of which only ``max_keys`` fit in memory."""
+        pieces = read_keys()
+        if count > max_keys:
+            low, high, count, rank = _narrowed(read_keys, rank, sample, max_keys)
+            if low == high:
+                return low, rank
+            pieces = (piece[(piece >= low) & (piece <= high)] for piece in pieces)
+        keys = allocate(count, sample.dtype)
+        filled = 0
+        for piece in pieces:
+            keys[filled : filled + len(piece)] = piece
+            filled += len(piece)
+        return select(keys, rank, self._task.resources)
+
+    def _finish(self, node: _Node, columns: Columns) -> None:
+        """Sort all remaining levels of a ``node`` in the ``columns``, and write its points and their order."""
         task = self._task
-        if self._loaded is None:
-            self._loaded = Columns.empty(self._max_tokens, len(task.factors), task.side.dtype)
-        for places in node.places.split(self._max_tokens):  # only a cell can be larger
-            columns = self._loaded.part(Range(0, len(places)))
-            pairs = zip(self._files[node.file].part(places), (*columns.coordinates, columns.tokens), strict=True)
-            task.resources.map(lambda pair: pair[0].read_into(pair[1], 0), pairs)
-            in_tree = places.shifted(-node.origin)
-            sort_in_space(columns, in_tree.start, [in_tree], task.factors, task.cell, task.resources)
-            task.order[places.slice] = columns.tokens
+        source = (self._spare if node.is_in_spare else self._result).part(node.places)
+        target = self._result.part(node.places)
+        blocks = Range(0, len(node.in_tree)).split(self._block_tokens)
+
+        def load(some: Range) -> None:
+            columns.put(some.slice, source.points[some.slice])
+            columns.tokens[some.slice] = source.tokens[some.slice]
+
+        def store(some: Range) -> None:
+            target.points[some.slice] = columns.points(some)
+            target.tokens[some.slice] = columns.tokens[some.slice]
+
+        task.resources.map(load, blocks)
+        sort_in_space(columns, node.in_tree.start, [node.in_tree], task.factors, task.cell, task.resources)
+        task.resources.map(store, blocks)
 
 
 def _numbers(tokens: Range) -> np.ndarray:
     return np.arange(tokens.start, tokens.stop, dtype=np.int32)
 
 
-def _find_split(keys: FileArray, left_count: int, sample: np.ndarray, resources: Resources) -> Split:
-    """Return the split of some ``keys``, whose median is probably within the range of their ``sample``.
+def _keys(points: np.ndarray, axis: int) -> np.ndarray:
+    return flipped(np.ascontiguousarray(points[:, axis]))
 
-    Each pass counts the keys in equal bins, and keeps the bin of the median, until the keys in that fit a slice.
+
+class _Bin(NamedTuple):
+    """There are ``size`` keys from ``low`` to ``high``, both included. The wanted key has this ``rank`` among them."""
+
+    low: int
+    high: int
+    size: int
+    rank: int
+
+
+def _narrowed(read_keys: KeyReader, rank: int, sample: np.ndarray, max_keys: int) -> _Bin:
+    """Return a bin with the key of a ``rank``. It has at most ``max_keys``, or else only equal ones.
+
+    Each pass counts the keys in bins of equal width. The first divides the range of the ``sample``, which may miss.
     """
-    batch = resources.slice_bytes // 8
-    limits = np.iinfo(keys.dtype)
-    unsigned = f"u{keys.dtype.itemsize}"
-    low, high = int(sample.min()), int(sample.max())
-
-    def pieces() -> Iterator[np.ndarray]:
-        for some in each_block(Range(0, len(keys)), batch):
-            resources.advance(0)
-            yield keys[some.slice]
-
+    limits = np.iinfo(sample.dtype)
+    low = int(sample.min())
+    high = int(sample.max())
     while True:
         shift = max(0, (high - low).bit_length() - PASS_BITS)
         bins = ((high - low) >> shift) + 1
         counts = np.zeros(bins + 1, np.int64)  # the last counts the keys outside of the bins
         below = 0
-        for piece in pieces():
+        for piece in read_keys():
             is_below = piece < low
             below += int(np.count_nonzero(is_below))
-            numbers = np.minimum((piece - low).view(unsigned) >> shift, bins)
-            np.putmask(numbers, is_below, bins)  # their differences have wrapped around
-            counts += np.bincount(numbers.view(keys.dtype), minlength=bins + 1)
+            numbers = np.minimum((piece - low).view(f"u{piece.itemsize}") >> shift, bins)
+            np.maximum(numbers, is_below * numbers.dtype.type(bins), out=numbers)  # their differences have wrapped
+            counts += np.bincount(numbers.view(piece.dtype), minlength=bins + 1)
         stops = below + counts[:bins].cumsum()
-        if left_count < below:
+        if rank < below:
             low, high = limits.min, low - 1
-        elif left_count >= stops[-1]:
+        elif rank >= stops[-1]:
             low, high = high + 1, limits.max
         else:
-            number = int(stops.searchsorted(left_count, "right"))
-            rank = left_count - int(stops[number] - counts[number])
+            number = int(stops.searchsorted(rank, "right"))
+            count = counts.item(number)
             low += number << shift
             high = min(low + (1 << shift) - 1, limits.max)
-            if low == high:
-                return Split(left_count, low, rank)
-            if counts[number] <= batch:
-                break
-    near = np.sort(np.concatenate([piece[(piece >= low) & (piece <= high)] for piece in pieces()]))
-    return Split(left_count, int(near[rank]), rank - int(near.searchsorted(near[rank])))
+            if count <= max_keys or low == high:
+                return _Bin(low, high, count, rank - (stops.item(number) - count))

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ...system.maps import allocate
 from ..inputs.scratch import ScratchFile
 
-# A record in the scratch file is a row's destination, in this many bytes, followed by the row.
+# The scratch file holds each row, and its destination in this many bytes.
 PLACE_BYTES = 8
 # The temporary memory for each row while a buffer is sorted by bucket.
 SORTING_BYTES = 24
 # The scratch file is read and written in pieces of at most this size, or of one row.
 PIECE_BYTES = 128 << 10
+# Buffers are only so large that a bucket gets about this much from each. Larger ones would miss the caches more often.
+BUCKET_WRITE_BYTES = 128 << 10
 
 
 class PlacedRows(NamedTuple):
@@ -42,9 +46,8 @@ def permuted(
 ) -> Iterator[tuple[Range, np.ndarray]]:
     """Move the rows of ``blocks`` to their places. Yield ascending ranges of places, with their bytes (n, row_bytes).
 
-    Each of the ``count`` places must get one row. All blocks are read before the first range is yielded, and all ranges
-    share one buffer. The ``file`` is used from ``offset`` on. The caller may write each range to its final place in the
-    same file.
+    Each of the ``count`` places must get one row. All blocks are read before the first range is yielded. The ``file``
+    is used from ``offset`` on. The caller may write each range to its final place in the same file.
     """
     if count * row_bytes <= room_bytes:  # all rows fit in memory, so the file is not needed
         target = allocate((count, row_bytes), np.uint8)
@@ -54,60 +57,89 @@ def permuted(
         return
 
     # First append each row to the bucket of its place, in the file. Then put each bucket in order, in memory.
-    record = np.dtype([("place", np.int64), ("vector", np.void, row_bytes)])
-    file.require_space(offset + count * record.itemsize)
-    bucket_rows = max(1, room_bytes // row_bytes)
-    bucket_starts = np.arange(0, count, bucket_rows)
-    buckets = _Buckets(file, offset, record, ends=bucket_starts, rows=bucket_rows)  # all are empty
-    _distribute(blocks, buckets, max(1, room_bytes // (record.itemsize + SORTING_BYTES)))
-    target = allocate((bucket_rows, row_bytes), np.uint8)
-    for places in Range(0, count).split(bucket_rows):
-        for piece in places.split(buckets.piece_rows):
-            records = file.read(len(piece), record, offset + piece.start * record.itemsize)
-            _as_elements(target)[records["place"] - places.start] = records["vector"]
-        yield places, target[: len(places)]
+    record_bytes = row_bytes + PLACE_BYTES
+    file.require_space(offset + count * record_bytes)
+    room_bytes = min(room_bytes, math.isqrt(count * record_bytes * BUCKET_WRITE_BYTES))
+    buckets = _Buckets(file, offset, count, row_bytes, max(1, room_bytes // record_bytes))
+    _distribute(blocks, buckets, max(1, room_bytes // (record_bytes + SORTING_BYTES)))
+    yield from buckets.in_order()
 
 
-class _Buckets(NamedTuple):
-    """Regions of a file. Bucket i collects the records for the ``rows`` places from ``i * rows`` on.
+class _Buckets:
+    """Regions of a ``file``. Each collects the rows for ``size`` consecutive places, followed by the place of each.
 
-    ``ends[i]`` is the position of its next record, counted in records from ``offset``.
+    NumPy gathers rows several times as fast as it scatters them, so rows only move by ``take``.
     """
 
-    file: ScratchFile
-    offset: int
-    record: np.dtype
-    ends: np.ndarray
-    rows: int
+    def __init__(self, file: ScratchFile, offset: int, count: int, row_bytes: int, size: int) -> None:
+        self.row_bytes = row_bytes
+        self._file = file
+        self._offset = offset
+        self._count = count
+        self._size = size
+        self._filled = np.zeros(ceil_div(count, size), np.int64)
 
-    @property
-    def piece_rows(self) -> int:
-        return max(1, PIECE_BYTES // self.record.itemsize)
+    def _places(self, bucket: int) -> Range:
+        return Range(bucket * self._size, min((bucket + 1) * self._size, self._count))
 
-    def append(self, records: np.ndarray) -> None:
-        buckets = (records["place"] // self.rows).astype(np.min_scalar_type(len(self.ends)))  # sorts far faster
-        order = np.argsort(buckets, kind="stable")
+    def _positions(self, bucket: int, row: int) -> tuple[int, int]:
+        """Return where the file has a ``row`` of a ``bucket``, and where it has its place."""
+        places = self._places(bucket)
+        start = self._offset + places.start * (self.row_bytes + PLACE_BYTES)
+        return start + row * self.row_bytes, start + len(places) * self.row_bytes + row * PLACE_BYTES
+
+    def append(self, places: np.ndarray, rows: np.ndarray) -> None:
+        """Write some ``rows`` (n, row_bytes) and their int64 ``places`` to their buckets."""
+        buckets = places // self._size
         counts = np.bincount(buckets)
+        buckets = buckets.astype(np.min_scalar_type(len(counts)))  # sorts far faster
+        order = np.argsort(buckets, kind="stable")
         stops = np.cumsum(counts)
         for bucket in np.flatnonzero(counts).tolist():
-            for piece in Range(int(stops[bucket] - counts[bucket]), int(stops[bucket])).split(self.piece_rows):
-                position = self.offset + int(self.ends[bucket]) * self.record.itemsize
-                self.file.write(records.take(order[piece.slice]), position)
-                self.ends[bucket] += len(piece)
+            members = order[stops[bucket] - counts[bucket] : stops[bucket]]
+            starts = self._positions(bucket, self._filled.item(bucket))
+            for array, position in zip((rows, places), starts, strict=True):
+                for piece in _taken(array, members):
+                    self._file.write(piece, position)
+                    position += piece.nbytes
+            self._filled[bucket] += len(members)
+
+    def in_order(self) -> Iterator[tuple[Range, np.ndarray]]:
+        """Yield all rows, in pieces. A bucket is read whole before its first piece is yielded."""
+        rows = allocate((self._size, self.row_bytes), np.uint8)
+        sources = allocate(self._size, np.intp)  # the row that goes to each place
+        for bucket in range(len(self._filled)):
+            places = self._places(bucket)
+            self._file.raw.read_into(rows[: len(places)], self._positions(bucket, 0)[0])
+            for some in Range(0, len(places)).split(PIECE_BYTES // PLACE_BYTES):
+                targets = self._file.read(len(some), np.dtype(np.int64), self._positions(bucket, some.start)[1])
+                sources[targets - places.start] = np.arange(some.start, some.stop)
+            start = places.start
+            for piece in _taken(rows, sources[: len(places)]):
+                yield Range(start, start + len(piece)), piece
+                start += len(piece)
+
+
+def _taken(array: np.ndarray, indices: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield ``array[indices]`` in pieces."""
+    step = max(1, PIECE_BYTES // array.strides[0])
+    for start in range(0, len(indices), step):
+        yield array.take(indices[start : start + step], axis=0, mode="clip")  # the fastest mode
 
 
 def _distribute(blocks: Iterable[PlacedRows], buckets: _Buckets, buffer_rows: int) -> None:
     """Append all rows to their buckets, a buffer at a time, so that writes are long."""
-    buffer = allocate(buffer_rows, buckets.record)
+    held_places = allocate(buffer_rows, np.int64)
+    held_rows = allocate((buffer_rows, buckets.row_bytes), np.uint8)
     filled = 0
-    for rows in blocks:
-        places = rows.places.ravel()
-        vectors = _as_elements(rows.vectors)
+    for block in blocks:
+        places = block.places.ravel()
+        rows = _as_elements(block.vectors).view(np.uint8).reshape(len(places), buckets.row_bytes)
         for some in Range(0, len(places)).split(buffer_rows):
             if filled + len(some) > buffer_rows:
-                buckets.append(buffer[:filled])
+                buckets.append(held_places[:filled], held_rows[:filled])
                 filled = 0
-            buffer["place"][filled : filled + len(some)] = places[some.slice]
-            buffer["vector"][filled : filled + len(some)] = vectors[some.slice]
+            held_places[filled : filled + len(some)] = places[some.slice]
+            held_rows[filled : filled + len(some)] = rows[some.slice]
             filled += len(some)
-    buckets.append(buffer[:filled])
+    buckets.append(held_places[:filled], held_rows[:filled])

@@ -137,6 +137,8 @@ class Order:
             vectors = np.empty((len(tokens), heads, vector_bytes), np.uint8)
             file.read_into(vectors, position + tokens.start * data_set.row_bytes)
             self.reads.append(vectors.nbytes)
+            if heads == 1:
+                return PlacedRows(orders[0][tokens.slice], vectors)
             places = np.stack([order[tokens.slice] for order in orders], axis=1, dtype=np.int64)
             places *= heads
             places += np.arange(heads)

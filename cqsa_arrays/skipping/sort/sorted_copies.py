@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -43,13 +43,23 @@ class Copier:
     table: MemoryTable
     resources: Resources
 
-    def copy(self, orders: Sequence[Array], outputs: Mapping[str, bool]) -> Order:
-        """Sort the inputs by the ``orders`` of the ``sides``. Raises StorageError if ``scratch`` has no room."""
+    def copy(
+        self, orders: Sequence[Array], outputs: Mapping[str, bool], points: Sequence[FileArray | None] = (None,)
+    ) -> Order:
+        """Sort the inputs by the ``orders`` of the ``sides``, besides any ``points`` of a side that are sorted already.
+
+        Raises StorageError if ``scratch`` has no room.
+        """
         query_order, key_order = orders[0], orders[-1]
         places = [self._places(order) for order in orders]
         arrays: dict[str, Array] = {}
         for copy in self.inputs.copies:
-            array = self._sorted_copy(copy, places[-1] if copy.like_keys else places[0])
+            side = -1 if copy.like_keys else 0
+            sorted_points = points[side]
+            if copy.is_points and sorted_points is not None:
+                array: Array = replace(sorted_points, cache_bytes=self.table.key_cache_bytes)
+            else:
+                array = self._sorted_copy(copy, places[side])
             arrays |= dict.fromkeys(copy.names, array)
         arrays |= self._sorted_bias_and_mask(places[-1])
         inputs = self._as_inputs(arrays)
@@ -89,6 +99,10 @@ class Copier:
         """Return the inverse of an ``order``. In memory, it is made again for the few heads that are read together."""
         if not self.table.spills_points:
             return partial(_inverse, cast(np.ndarray, order), self.resources)
+        inverse = cache(partial(self._inverse_in_file, order))  # sorted points alone need none
+        return lambda entry, heads: [flat(inverse()[entry, head]) for head in range(heads.start, heads.stop)]
+
+    def _inverse_in_file(self, order: Array) -> Array:
         batch, heads, tokens = order.shape
 
         def numbers(of_head: Array) -> Iterator[PlacedRows]:
@@ -98,10 +112,7 @@ class Copier:
         parts = (
             _Part(entry, Range(head, head + 1), numbers(order[entry, head])) for entry, head in np.ndindex(batch, heads)
         )
-        inverse = self._placed((batch, heads, tokens, 1), np.dtype(np.int32), parts, in_file=True)
-        return lambda entry, some_heads: [
-            flat(inverse[entry, head]) for head in range(some_heads.start, some_heads.stop)
-        ]
+        return self._placed((batch, heads, tokens, 1), np.dtype(np.int32), parts, in_file=True)
 
     def _sorted_copy(self, copy: Copy, places: Places) -> Array:
         """Return the elements of a ``copy`` with the tokens of each head at their ``places``."""
