@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -187,10 +188,10 @@ class Side:
         def flag(source: TokenSource, batch: int, heads: Range, blocks: Iterator[Range]) -> None:
             for some in blocks:
                 block = read_heads(source, batch, heads, some, self.dtype)
-                norms = np.einsum("hnd,hnd->hn", block, block)
-                new_flags = self._flags(source, block, norms)
-                for head in np.flatnonzero(new_flags.any(axis=1)).tolist():
-                    flags[batch, heads.start + head, some.slice] |= new_flags[head]
+                if not _has_small_norms(block):
+                    new_flags = self._flags(source, block, np.einsum("hnd,hnd->hn", block, block))
+                    for head in np.flatnonzero(new_flags.any(axis=1)).tolist():
+                        flags[batch, heads.start + head, some.slice] |= new_flags[head]
                 del block  # before the next is read
                 resources.advance(0)
 
@@ -218,6 +219,12 @@ class Side:
         if "v" in self.sources and identity(source) == identity(self.sources["v"]):
             flags[np.isinf(vectors).any(axis=-1)] |= HAS_INFINITE_VALUE
         return flags
+
+
+def _has_small_norms(vectors: np.ndarray) -> bool:
+    """Whether the extremes of some ``vectors`` show that none is special. NumPy is slow at the norms of short ones."""
+    limit = math.sqrt(np.finfo(vectors.dtype).max / 32 / max(1, vectors.shape[-1]))
+    return bool(-limit < vectors.min(initial=0) and vectors.max(initial=0) < limit)
 
 
 def identity(source: TokenSource) -> Hashable:

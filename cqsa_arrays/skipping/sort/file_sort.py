@@ -20,6 +20,7 @@ from ..inputs.reading import Side, each_block
 from ..inputs.scratch import ScratchFile
 from .permutation import PLACE_BYTES, PlacedRows, permuted
 from .spatial_order import (
+    MAX_BLOCK_BYTES,
     Columns,
     Partition,
     SortTask,
@@ -35,9 +36,8 @@ from .spatial_order import (
 # No more tokens are loaded at once, so that an interrupt waits for less than a second.
 MAX_LOADED_TOKENS = 1 << 23
 MIN_LOADED_TOKENS = 64
-# Points are read and written in blocks of this many slices, but no larger than the cache holds with their copies.
+# Points are read and written in blocks of this many slices.
 BLOCK_SLICES = 3
-MAX_BLOCK_BYTES = 384 << 10
 # Each pass that counts the keys of a node finds this many bits of their median.
 PASS_BITS = 12
 
@@ -198,7 +198,8 @@ class FileSorter:
             columns.tokens[some.slice] = source.tokens[some.slice]
 
         def store(some: Range) -> None:
-            target.points[some.slice] = columns.points(some)
+            points = np.empty((len(some), len(task.factors)), task.side.dtype)
+            target.points[some.slice] = columns.get(some.slice, points)
             target.tokens[some.slice] = columns.tokens[some.slice]
 
         task.resources.map(load, blocks)

@@ -99,22 +99,26 @@ class Order:
             self.restore_file(sink, sink.file)
             return
         assert isinstance(sink, ArraySink)
+        scratch = ScratchFile(self.scratch)
         for name, array in sink.arrays.items():
             with scope_of(array):
                 bits = array.view(f"u{array.itemsize}")  # CuPy cannot copy every element type
                 for head in np.ndindex(array.shape[:2]):
                     rows = bits[head] if array.ndim == 4 else bits[head][:, None]
-                    self._restore_array(self.of_output(name)[head], rows)
+                    self._restore_array(self.of_output(name)[head], rows, scratch)
+        self.reads.append(scratch.bytes_read)
 
     def restore_file(self, output: OutputFile, file: RawFile) -> None:
         """Put the outputs in ``file``, which is that of ``output`` or a copy of it, into the caller's order."""
+        scratch = ScratchFile(self.scratch)  # one for all: to overwrite a file takes a third of the time to extend it
         for order, data_set in zip(map(self.of_output, self.outputs), output.data_sets, strict=True):
             for batch, heads, tokens in data_set.blocks(order.shape[2]):
                 [extent] = data_set.runs(batch, heads, tokens)
                 orders = [order[batch.start, head] for head in range(heads.start, heads.stop)]
-                self._restore_heads(orders, data_set, extent.position, file)
+                self._restore_heads(orders, data_set, extent.position, file, scratch)
+        self.reads.append(scratch.bytes_read)
 
-    def _restore_array(self, order: Array, array: Any) -> None:
+    def _restore_array(self, order: Array, array: Any, scratch: ScratchFile) -> None:
         xp = cupy if is_cupy(array) else np
 
         def read(tokens: Range) -> PlacedRows:
@@ -123,9 +127,11 @@ class Order:
         def write(places: Range, vectors: np.ndarray) -> None:
             array[places.slice] = xp.asarray(vectors.view(array.dtype))
 
-        self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write)
+        self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write, scratch)
 
-    def _restore_heads(self, orders: list[Array], data_set: stored.Rows, position: int, file: RawFile) -> None:
+    def _restore_heads(
+        self, orders: list[Array], data_set: stored.Rows, position: int, file: RawFile, scratch: ScratchFile
+    ) -> None:
         """Restore the heads that are stored together at ``position``; in most files, that is one head.
 
         Interleaved heads are restored together, so that each byte is read once.
@@ -147,7 +153,7 @@ class Order:
         def write(places: Range, vectors: np.ndarray) -> None:
             file.write_from(vectors, position + places.start * vector_bytes)
 
-        self._restore(len(orders[0]), heads, vector_bytes, read, write)
+        self._restore(len(orders[0]), heads, vector_bytes, read, write, scratch)
 
     def _restore(
         self,
@@ -156,14 +162,13 @@ class Order:
         vector_bytes: int,
         read: Callable[[Range], PlacedRows],
         write: Callable[[Range, np.ndarray], None],
+        scratch: ScratchFile,
     ) -> None:
         """Permute ``tokens * heads`` vectors in place. All are read before the first is written."""
         block_tokens = max(1, self.resources.slice_bytes // (heads * max(8, vector_bytes)))
         blocks = map(read, each_block(Range(0, tokens), block_tokens))
         room_bytes = _room_bytes(self.spare_bytes, self.resources)
-        file = ScratchFile(self.scratch)
-        for places, vectors in permuted(blocks, tokens * heads, vector_bytes, room_bytes, file):
+        for places, vectors in permuted(blocks, tokens * heads, vector_bytes, room_bytes, scratch):
             for some in self.resources.slices(len(places), vector_bytes):
                 write(Range(places.start + some.start, places.start + some.stop), vectors[some.slice])
             self.resources.advance(0)
-        self.reads.append(file.bytes_read)

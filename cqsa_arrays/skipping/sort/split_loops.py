@@ -18,9 +18,8 @@ from ...system.ir_builder import F32, F64, I8, I32, I64, POINTER, Builder, Field
 from ...system.llvm_target import target
 from ...system.machine_code import code_file, load_function
 
-# Up to this many vectors of candidates, and this many numbers, a selection compares all their pairs.
+# Up to this many vectors of candidates, a selection compares all their pairs.
 RANKED_VECTORS = 4
-MAX_RANKED = 32
 # Odd, and near 2^32 over the golden ratio. Its multiples spread the samples from which pivots are chosen.
 _GOLDEN = 0x9E3779B1
 
@@ -75,6 +74,13 @@ class _Vectors:
             return address.load(self.kind)
         name = f"llvm.masked.load.v{self.lanes}i{self.element.width}.p0"
         return self.e.call(name, address, self.e.value(1, I32), valid, self.e.value(fill, self.kind), returns=self.kind)
+
+    def gather(self, array: Value, indices: list[Value]) -> Value:
+        """Return a vector of any length with the elements at some ``indices``."""
+        vector = ir.Constant(ir.VectorType(self.element, len(indices)), ir.Undefined)
+        for lane, index in enumerate(indices):
+            vector = self.e.build.insert_element(vector, (array + index * self.itemsize).load(self.element), I32(lane))
+        return Value(self.e, vector)
 
     def store(self, array: Value, index: Value, x: Value, valid: Value | None) -> None:
         address = array + index * self.itemsize
@@ -167,8 +173,8 @@ def _widest_axis(v: _Vectors, sampling: Sampling, points: _Points, first: Value,
         return e.reduce("smin", low.value), e.reduce("smax", high.value)
 
     def of_sample(places: list[Value], column: Value) -> tuple[Value, Value]:
-        sample = [(column + place * v.itemsize).load(v.element) for place in places]
-        return reduce(e.minimum, sample), reduce(e.maximum, sample)
+        sample = v.gather(column, places)  # LLVM would compare single numbers by branches
+        return e.reduce("smin", sample), e.reduce("smax", sample)
 
     with e.either(count <= sampling.max_whole) as (small, large):
         with small:
@@ -225,7 +231,7 @@ def _count(v: _Vectors, numbers: Value, count: Value, pivot: Value) -> tuple[Val
 def _select(v: _Vectors, column: Value, length: Value, wanted: Value, spare: Value) -> tuple[Value, Value]:
     """Return the number of the ``wanted`` rank in a ``column``, and how many equal ones have a lower rank."""
     e = v.e
-    max_ranked = min(RANKED_VECTORS * v.lanes, MAX_RANKED)
+    max_ranked = RANKED_VECTORS * v.lanes
     numbers = e.variable(column)
     count = e.variable(length)
     rank = e.variable(wanted)
@@ -251,7 +257,9 @@ def _select(v: _Vectors, column: Value, length: Value, wanted: Value, spare: Val
         numbers.value = spare
         count.value = kept.value
     with e.when(count.value > 0):
-        found.value = _ranked(v, numbers.value, count.value, rank.value, max_ranked // v.lanes)
+        for vectors in (1, 2, RANKED_VECTORS):
+            with e.when((count.value > vectors // 2 * v.lanes) & (count.value <= vectors * v.lanes)):
+                found.value = _ranked(v, numbers.value, count.value, rank.value, vectors)
         below, _ = _count(v, numbers.value, count.value, found.value)
         rank.value -= below
     return found.value, rank.value
