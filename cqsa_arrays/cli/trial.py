@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from ..planner import INPUTS
@@ -40,13 +41,28 @@ def try_inputs(arguments: Namespace) -> None:
         named |= input_references(arguments)
     masks = given.get("mask") or ()
     compared = [given[name] for name in ("result", "reference") if given.get(name)]
-    for reference in filter(None, dict.fromkeys((*named.values(), *masks, given.get("source"), *compared))):
-        run_in_child(reference, partial(dataset, reference, locking=locking, follow_links=follow_links))
+    references = list(filter(None, dict.fromkeys((*named.values(), *masks, given.get("source"), *compared))))
+    try_each(references, partial(dataset, locking=locking, follow_links=follow_links))
     for output in compared:  # an output names its inputs, which may be read too
         run_in_child(output, partial(opened_inputs, output, locking, depth="structure"))
 
 
-def run_in_child(place: str, read: Callable[[], object]) -> None:
+def try_each(places: Sequence[str], read: Callable[[str], object]) -> None:
+    """Like ``run_in_child`` for each of the ``places``. If all are sound and quick to read, one child is enough."""
+
+    def read_all() -> None:
+        for place in places:
+            with suppress(Exception):
+                read(place)
+
+    if len(places) > 1:
+        with suppress(StorageError):  # the children below name the place, or have more time
+            return run_in_child(places[0], read_all, cpu_seconds=1)
+    for place in places:
+        run_in_child(place, partial(read, place))
+
+
+def run_in_child(place: str, read: Callable[[], object], cpu_seconds: int | None = None) -> None:
     """Call ``read`` in a child process. Raises StorageError, naming ``place``, if the child crashes or hangs.
 
     Raises ThreadError if the system refuses the child.
@@ -60,7 +76,7 @@ def run_in_child(place: str, read: Callable[[], object]) -> None:
         read()
 
     try:
-        failure = host.failure_in_child(read_quietly, CPU_SECONDS)
+        failure = host.failure_in_child(read_quietly, cpu_seconds or CPU_SECONDS)
     except BlockingIOError as error:  # EAGAIN from fork
         raise thread_error(f"a new process for a trial read of {place}") from error
     if failure is not None:

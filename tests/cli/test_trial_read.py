@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import h5py
 import numpy as np
@@ -44,6 +45,20 @@ def test_a_loop_is_ended(monkeypatch):
     monkeypatch.setattr(trial, "CPU_SECONDS", 1)
     with pytest.raises(StorageError, match=r"x\.h5 is damaged: HDF5 hangs while reading its structure"):
         trial.run_in_child("x.h5", compute_for_ever)
+
+
+@needs_posix("fork")
+def test_sound_inputs_share_one_child():
+    with mock.patch.object(os, "fork", wraps=os.fork) as fork:
+        trial.try_each(["x.h5:/q", "x.h5:/k", "x.h5:/v"], str)
+    assert fork.call_count == 1
+
+
+@needs_posix("fork")
+def test_the_input_that_crashes_is_named_even_after_one_that_raises():
+    looks = {"x.h5:/q": complain, "x.h5:/k": crash, "x.h5:/v": list}
+    with pytest.raises(StorageError, match=r"x\.h5:/k is damaged"):
+        trial.try_each(list(looks), lambda place: looks[place]())
 
 
 @pytest.mark.parametrize("look", [complain, lambda: sys.exit(3), lambda: None])

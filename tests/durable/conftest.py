@@ -69,7 +69,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     forks three times, and has its own tests. The parser is built once.
     """
     monkeypatch.setattr(os, "fsync", os.fstat)  # still fails for a closed file
-    monkeypatch.setattr(trial, "run_in_child", lambda place, read: None)
+    monkeypatch.setattr(trial, "run_in_child", lambda place, read, cpu_seconds=None: None)
     monkeypatch.setattr(sys.modules[main.__module__], "build_parser", _shared_parser)
     monkeypatch.chdir(tmp_path)
     before = _open_outputs()  # of other tests
