@@ -163,6 +163,14 @@ def restored_logger():
     logger.setLevel(level)
 
 
+@pytest.fixture(autouse=True)
+def _without_cached_calls():
+    """A family of calls that an earlier test has left would bypass the functions and limits that this one replaces."""
+    call_cache = sys.modules.get("cqsa_arrays.calls.cached.call_cache")
+    if call_cache is not None:
+        call_cache._CALLS.clear()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def small_process():
     """What the tests of a file have freed goes back to the system: with a gigabyte resident a fork takes 50 ms."""

@@ -69,4 +69,4 @@ def test_a_small_call_follows_a_change_of_the_variable(monkeypatch):
     for limit in ("2", "1"):
         monkeypatch.setenv("OMP_NUM_THREADS", limit)
         cqsa.attention(X[:50], X[:50], X[:50], device="cpu")
-    assert counts == [2, 1]
+    assert counts == [2, 2, 1, 1]  # for each call, and for the largest of its family

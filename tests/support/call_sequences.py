@@ -1,5 +1,7 @@
 """Draw sequences of calls that differ in one thing, and compare each with the same call on an empty cache."""
 
+import logging
+import os
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -10,6 +12,7 @@ import numpy as np
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run, whole_call
 from cqsa_arrays.calls.cached import call_cache
+from cqsa_arrays.calls.options import DEFAULTS
 from cqsa_arrays.system.caches import clear_plan_caches
 from support.whole_calls import arrays_of
 
@@ -26,6 +29,11 @@ CHANGES = (
     "nothing", "contents", "address", "alignment", "strides", "dtype", "length", "offset", "thread", "budget", "mask",
     "array of the mask", "new mask", "bias", "out", "sharing", "values", "scale",
 )  # fmt: skip
+# These move a call within its family, or just out of it. GPUs have no families.
+FAMILY_CHANGES = (
+    "rows", "rows", "rows", "keys", "keys", "keys", "odd contents", "odd contents", "score", "causal", "options",
+    "environment", "key heads", "new bias",
+)  # fmt: skip
 GPU_CHANGES = "stream", "device"
 
 
@@ -39,7 +47,13 @@ class Loop:
         self.choices = {"mask": masks, "bias": biases, "dtype": dtypes}
         if operation == "linear_attention":
             self.choices |= {"mask": ("none", "causal", "lengths", "two layers"), "bias": ("none",)}
+        self.rows = ROWS
         self.keys = 20
+        self.key_heads = HEADS
+        self.score = None
+        self.causal = False
+        self.options = DEFAULTS
+        self.environment = {}
         self.offset = 5
         self.missing_values = 0
         self.dtype = dtypes[0]
@@ -73,10 +87,10 @@ class Loop:
     def normal(self, *shape):
         return self.rng.standard_normal(shape).astype(self.dtype)
 
-    def vectors(self, tokens):
+    def vectors(self, tokens, heads=HEADS):
         """Return random (batch, heads, tokens, dim) with the current strides and alignment."""
         width = DIM + 8 * (self.strides == "padded")
-        shape = (BATCH, tokens, HEADS, width) if self.strides == "token major" else (BATCH, HEADS, tokens, width)
+        shape = (BATCH, tokens, heads, width) if self.strides == "token major" else (BATCH, heads, tokens, width)
         flat = self.xp.asarray(self.normal(self.first_element + np.prod(shape)))
         array = flat[self.first_element :].reshape(shape)[..., :DIM]
         if self.strides == "reversed":
@@ -84,10 +98,10 @@ class Loop:
         return array.swapaxes(1, 2) if self.strides == "token major" else array
 
     def make_arrays(self):
-        self.q = self.vectors(ROWS)
-        self.grad_output = self.vectors(ROWS)
-        self.k = self.vectors(self.keys)
-        self.v = self.k if self.k_is_v else self.vectors(self.keys)
+        self.q = self.vectors(self.rows)
+        self.grad_output = self.vectors(self.rows)
+        self.k = self.vectors(self.keys, self.key_heads)
+        self.v = self.k if self.k_is_v else self.vectors(self.keys, self.key_heads)
         self.weight = self.xp.asarray(self.normal(DIM, DIM))
         self.make_mask()
         self.make_bias()
@@ -95,15 +109,15 @@ class Loop:
     def make_mask(self):
         self.lengths = self.rng.integers(1, self.keys + 1, BATCH)
         self.ids = np.sort(self.rng.integers(0, 2, self.keys))
-        shown = self.rng.random((BATCH, 1, ROWS, self.keys)) < 0.7
+        shown = self.rng.random((BATCH, 1, self.rows, self.keys)) < 0.7
         self.shown = shown if self.mask_kind == "host array" else self.xp.asarray(shown)
         self.mask = {
             "none": lambda: None,
             "causal": lambda: cqsa.causal(self.offset),
             "window": lambda: cqsa.window(4, 1, offset=self.offset),
             "lengths": lambda: cqsa.lengths(self.lengths),
-            "offsets and lengths": lambda: cqsa.causal(self.lengths - 1) & cqsa.lengths(self.lengths, ROWS - 1),
-            "segments": lambda: cqsa.segments(self.ids[:ROWS], self.ids),
+            "offsets and lengths": lambda: cqsa.causal(self.lengths - 1) & cqsa.lengths(self.lengths, self.rows - 1),
+            "segments": lambda: cqsa.segments(np.resize(self.ids, self.rows), self.ids),
             "two layers": lambda: cqsa.window(2, 0, offset=self.offset) | cqsa.global_tokens(1),
             "array": lambda: self.shown,
             "host array": lambda: self.shown,
@@ -117,7 +131,18 @@ class Loop:
         if self.bias_kind == "alibi":
             self.bias = cqsa.alibi(self.rng.random(HEADS), offset=self.offset)
         elif self.bias_kind == "array":
-            self.bias = self.xp.asarray(self.normal(ROWS, self.keys))
+            self.bias = self.xp.asarray(self.normal(self.rows, self.keys))
+        elif self.bias_kind == "wide array":  # float32 would lose the differences of a large one
+            self.bias = self.rng.standard_normal((self.rows, self.keys)) + self.pick(0, 0, 0, 1e9)
+        elif self.bias_kind == "table":
+            self.bias = cqsa.relative_bias(self.rng.standard_normal((HEADS, 9)) + self.pick(0, 0, 0, 1e9))
+
+    def spoil_contents(self):
+        """Write elements for which the checks of a call look."""
+        array = self.pick(self.q, self.k, self.k, self.v)
+        part = self.pick(array, array[0], array[:, :, -1], array[0, 0, 0, :1])
+        with np.errstate(all="ignore"):
+            part *= self.pick(np.nan, np.inf, 0.0, 1e-30, 1e-22, 1e25, 9.969209968386869e36)
 
     def change(self, what):
         """Change one thing. Device work is done afterwards, so the next call may use any stream."""
@@ -128,9 +153,13 @@ class Loop:
             self._change_setting(what)
             if what in ("address", "alignment", "strides", "dtype", "length", "sharing", "device"):
                 self.make_arrays()
+            if what in ("rows", "keys", "key heads"):
+                self.make_arrays()
+            if what == "odd contents":
+                self.spoil_contents()
             if what in ("mask", "new mask", "offset"):
                 self.make_mask()
-            if what in ("bias", "offset"):
+            if what in ("bias", "new bias", "offset"):
                 self.make_bias()
             if what == "contents":
                 for array in (self.q, self.k, self.v, self.weight):
@@ -149,6 +178,20 @@ class Loop:
             self.dtype = self.pick(*self.choices["dtype"])
         elif what == "length":
             self.keys = self.pick(self.keys + 1, self.keys + 1, 17, 33)
+        elif what == "rows":
+            self.rows = self.pick(1, 2, 3, 4, 7, 16, 17, 31, self.rows + 1, self.rows | 1, self.keys)
+        elif what == "keys":
+            self.keys = self.pick(16, 31, 32, 33, 63, 200, self.keys + 1, self.keys | 1)
+        elif what == "key heads":
+            self.key_heads = self.pick(1, HEADS)
+        elif what == "score":
+            self.score = self.pick(None, None, cqsa.gaussian(3.0), cqsa.laplacian(2.0))
+        elif what == "causal":
+            self.causal = self.pick(False, False, True)
+        elif what == "options":
+            self.options = cqsa.Options(**self.pick({}, {"threads": 1}, {"threads": 3}, {"skip": False}))
+        elif what == "environment":
+            self.environment = self.pick({}, {"OMP_NUM_THREADS": "1"}, {"OMP_NUM_THREADS": "many"})
         elif what == "offset":
             self.offset = self.pick(self.offset + 1, self.offset + 1, 2, -9)  # -9 hides all keys
         elif what == "thread":
@@ -183,7 +226,8 @@ class Loop:
         q, k = self.q, self.k
         v = self.v[:, :, self.missing_values :]
         common = {"memory": self.memory, "device": "cpu" if self.xp is np else "auto"}
-        scored = {"mask": self.mask, "bias": self.bias, "scale": self.scale, **common}
+        common["options"] = self.options
+        scored = {"mask": self.mask, "bias": self.bias, "scale": self.scale, "score": self.score, **common}
 
         def gradients(forward=None):
             out = self.out(q, k, v)
@@ -191,13 +235,13 @@ class Loop:
 
         decay = 0.9 if self.mask_kind == "causal" else None
         return {
-            "attention": lambda: cqsa.attention(q, k, v, out=self.out(q), **scored),
+            "attention": lambda: cqsa.attention(q, k, v, causal=self.causal, out=self.out(q), **scored),
             "statistics": lambda: cqsa.statistics(q, k, v, causal=True, **scored),
             "log_sum_exp": lambda: cqsa.log_sum_exp(q, k, **scored),
             "gradients": gradients,
             "gradients with forward": lambda: gradients(cqsa.statistics(q, k, v, **scored)),
             "column_sums": lambda: cqsa.column_sums(q, k[:, :1], **scored),
-            "top_k": lambda: cqsa.top_k(q, k, 2, **scored),
+            "top_k": lambda: cqsa.top_k(q, k, 2, causal=self.causal, **scored),
             "linear_attention": lambda: cqsa.linear_attention(
                 q, k, v, mask=self.mask, decay=decay, out=self.out(q), **common
             ),
@@ -207,7 +251,16 @@ class Loop:
         }[self.operation]()
 
     def outcome(self):
-        """Return the types, shapes and bytes of the results, or the error."""
+        """Return the types, shapes and bytes of the results and then the warnings, or else the error."""
+        logger = logging.getLogger("cqsa_arrays")
+        with mock.patch.dict(os.environ, self.environment), mock.patch.object(logger, "warning") as warning:
+            results = self.results()
+        if isinstance(results, str) or self.xp is not np:  # a process warns only once of its GPU
+            return results
+        return [*results, *map(str, warning.call_args_list)]
+
+    def results(self):
+        """Like ``outcome``, without the environment and the warnings. Threads may call it at the same time."""
 
         def attempt():
             with self.scope():
@@ -231,10 +284,10 @@ def empty_caches():
         yield
 
 
-def assert_cache_changes_nothing(loop, steps):
+def assert_cache_changes_nothing(loop, steps, further_changes=()):
     """Make ``steps`` changes of ``loop``, and repeat the call after each. Return counts of what the calls reached."""
     reached = Counter()
-    changes = CHANGES if loop.xp is np else CHANGES + GPU_CHANGES
+    changes = CHANGES + (further_changes if loop.xp is np else GPU_CHANGES)
     history = []
     for _ in range(steps):
         with empty_caches():
@@ -252,6 +305,8 @@ def assert_cache_changes_nothing(loop, steps):
             loop.out_kind = "none"
             loop.offset = 5
             loop.mask_kind = loop.pick(*loop.choices["mask"])
+            if further_changes:
+                loop.change("contents")
             history.append("offset")
         else:
             history.append(loop.pick(*changes))

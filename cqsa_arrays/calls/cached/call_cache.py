@@ -1,7 +1,8 @@
 """The cache of whole calls: checks and plans take as long as the arithmetic of a small call, and loops repeat them.
 
-A call with the key of an earlier one (see ``call_key``) runs that one's steps. A call that shares only the ``LoopKey``,
-such as the next token of a decoder, skips the checks of its arrays and gets its own kernel. No entry refers to arrays.
+A small call of attention or ``top_k`` on the CPU is launched by its ``Family``. Any other call with the key of an
+earlier one (see ``call_key``) runs that one's steps. If it shares only the key of the loop, as the next token of a
+decoder does, it skips the checks of its arrays and gets its own kernel. No entry refers to arrays.
 """
 
 from __future__ import annotations
@@ -12,10 +13,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, cast
 
-import numpy as np
-
 from ...engine.whole_step import HostStep
-from ...planner.protocols import Scored
 from ...planner.reduction import Reduction
 from ...planner.whole_plan import HasWholeKernel
 from ...scoring.attention import Attention
@@ -25,68 +23,33 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition
 from ...scoring.masking.intervals import Full, Pieces
 from ...scoring.scores.score import Score
-from ...storage import DeviceSource, HostSource, Layout, Output, TokenSource, converted, unconverted
-from ...storage.sources.centred import is_wide_integer
-from ...storage.sources.converted import RepeatedHeads
+from ...storage import Output, TokenSource
 from ...storage.sources.device import with_usual_strides
 from ...storage.sources.inputs import PAIRS, Inputs
-from ...storage.sources.source import MemorySource
-from ...system.addresses import address_of
 from ...system.caches import clear_plan_caches
-from ...system.devices import MIN_GPU_FLOPS, Gpu
+from ...system.devices import Gpu
 from ..empty_rows import with_empty_rows
-from ..large_integers import has_large_integers
 from ..masks import is_column, refuse_missing_batch, resolve_mask
 from ..rasters import as_searched
 from ..request import Pass, Request, Scoring
 from ..scores import checked_bias, has_large_bias
 from ..skipping import possible_first_pass
 from ..whole_call import InputKey, WholeCall, WholeStep, attention_kernel, hidden_queries
-from .call_key import CallDescription, LoopKey, describe_call
+from .call_key import CallDescription, describe_call
+from .family import MAX_FLOPS, MAX_PAIRS, family_of
+from .inputs import CachedInput, cached_inputs, needs_other_plan
 
 # The entries of one loop, and of all. A full cache is emptied.
 MAX_STEPS = 64
 MAX_CALLS = 1024
 # The caches of plans share the tables of a mask or bias. If these are larger, those caches are cleared when it ends.
 MAX_SHARED_TABLE_BYTES = 256 << 10
-# With twice as many keys, a call of this size on the CPU still has the same device and plan.
-MAX_PAIRS = 1 << 22
-MAX_FLOPS = MIN_GPU_FLOPS // 2
-
-
-class _Input(NamedTuple):
-    """How the argument ``name`` becomes a source: with elements of ``dtype``, and each head ``head_repeats`` times."""
-
-    name: str
-    layout: Layout
-    dtype: np.dtype
-    head_repeats: int
-
-    def source(self, arrays: Mapping[str, Any]) -> TokenSource:
-        array = arrays[self.name]
-        source_class = HostSource if type(array) is np.ndarray else DeviceSource
-        source = converted(source_class(array, self.layout, self.name), self.dtype, self.name)
-        if self.head_repeats == 1:
-            return source
-        return RepeatedHeads(source, self.head_repeats)
 
 
 class _CachedCall(NamedTuple):
     call: WholeCall
-    inputs: dict[InputKey, _Input]
+    inputs: dict[InputKey, CachedInput]
     attention: Attention
-
-    def needs_other_plan(self, request: Request, arrays: Mapping[str, Any]) -> bool:
-        """Whether the elements of q and k need float64, or are integers that even float64 would round."""
-        scored = Scored.of(request.reduction)
-        has_wide_integers = request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values())
-        if type(scored).needs_float64 is Scored.needs_float64 and not has_wide_integers:
-            return False
-        points = {key.name: each.source(arrays) for key, each in self.inputs.items() if key.name in ("q", "k")}
-        score = self.attention.score
-        if has_wide_integers and has_large_integers(score, points):
-            return True
-        return scored.needs_float64(Inputs(**points), score, is_masked=request.has_mask_or_bias)
 
     def with_single_step(self, step: WholeStep, attention: Attention) -> _CachedCall | None:
         """Return the call with this one step instead of its own; None if that does not fit the host's budget."""
@@ -152,9 +115,10 @@ class _Entry(NamedTuple):
 
 
 # The entries of each loop: calls by their ``StepKey``, results of ``cached_check``, the copies of ``detached``,
-# and under _LOOP what calls share.
-_CALLS: dict[LoopKey, dict[Hashable, _Entry]] = {}
+# and under _LOOP what calls share. The key of a family has only the entry _FAMILY.
+_CALLS: dict[Hashable, dict[Hashable, _Entry]] = {}
 _LOOP = "loop"
+_FAMILY = "family"
 _COPY = "copy"
 # The ids of the masks and biases at whose end the caches of plans are cleared.
 _WATCHED_IDS: set[int] = set()
@@ -162,13 +126,19 @@ _WATCHED_IDS: set[int] = set()
 
 def run_cached(request: Request, description: CallDescription) -> dict[str, Any] | None:
     """Return the results of a call like an earlier one; None if none is cached, or if ``WholeCall.run`` gives up."""
+    if description.family is not None:
+        entries = _CALLS.get(description.family)
+        if entries:
+            results = entries[_FAMILY].value.run(request, description)
+            if results is not None:
+                return results
     entries = _CALLS.get(description.loop, {})
     entry = entries.get(description.step)
     cached = _next_step(entries, request, description) if entry is None else entry.value
     if cached is None:
         return None
     arrays = description.arrays
-    if cached.needs_other_plan(request, arrays):
+    if needs_other_plan(request, cached.attention.score, cached.inputs.values(), arrays):
         return None
     if request.scoring_note is not None:
         request.scoring_note.append(Scoring(cached.attention, "bias" in arrays, arrays["k"].size))
@@ -248,15 +218,24 @@ def remember(
 ) -> None:
     """Keep a ``call`` whose ``sources`` can be made again from the arrays of a description."""
     first = passes[0]
-    inputs = _described_inputs(sources, description.arrays)
+    inputs = cached_inputs(sources, description.arrays)
     if inputs is None or may_depend_on_elements(first):
         return
     cached = _CachedCall(call, inputs, first.attention)
-    if first.request.state.keeps_float32_results or cached.needs_other_plan(first.request, description.arrays):
+    request = first.request
+    arrays = description.arrays
+    if request.state.keeps_float32_results or needs_other_plan(request, first.attention.score, inputs.values(), arrays):
         return  # the next arrays may be moderate
-    _store(description, description.step, cached, description.identified)
     if _table_bytes(first) > MAX_SHARED_TABLE_BYTES:
         _watch(description.identified)
+    if description.family is not None and description.family not in _CALLS:
+        family = family_of(description, first, call, inputs)
+        if family is not None:
+            _make_room()
+            _CALLS[description.family] = {_FAMILY: _Entry(family, [])}
+            if family.attention_of(description.request, description) is not None:
+                return
+    _store(description, description.step, cached, description.identified)
     loop = _loop_of(description, passes, cached)
     if loop is not None:
         _store(description, _LOOP, loop, ())
@@ -299,10 +278,14 @@ def _table_bytes(checked: Pass) -> int:
     return size_bytes if bias is None else size_bytes + bias.numbers.nbytes
 
 
-def _store(description: CallDescription, cache_key: Hashable, value: object, identified: Sequence[object]) -> None:
-    """Keep ``value`` among the entries of its loop, for as long as the ``identified`` objects live."""
+def _make_room() -> None:
     if sum(map(len, list(_CALLS.values()))) + len(_CALLS) >= MAX_CALLS:
         _CALLS.clear()
+
+
+def _store(description: CallDescription, cache_key: Hashable, value: object, identified: Sequence[object]) -> None:
+    """Keep ``value`` among the entries of its loop, for as long as the ``identified`` objects live."""
+    _make_room()
     entries = _CALLS.setdefault(description.loop, {})
     if len(entries) >= MAX_STEPS:
         for old_key in list(entries):
@@ -315,7 +298,7 @@ def _store(description: CallDescription, cache_key: Hashable, value: object, ide
 def _loop_of(
     description: CallDescription, passes: Sequence[Pass], cached: _CachedCall
 ) -> _AttentionLoop | _SharedStep | None:
-    """Return what all calls with this ``LoopKey`` share; None if each of them needs all checks and its own plan."""
+    """Return what all calls of this loop share; None if each of them needs all checks and its own plan."""
     if len(passes) > 1:
         return None
     [checked] = passes
@@ -323,9 +306,9 @@ def _loop_of(
         return None  # it may be refused once there are as many keys as queries
     reduction = checked.request.reduction
     is_general_step = isinstance(cached.call.steps[0].kernel, HostStep)  # planned for these very shapes and this mask
-    has_mask_object = description.loop.has_mask_object
-    has_fixed_attention = not has_mask_object and not description.loop.has_distance_bias
-    shared_step = _SharedStep(cached, description.step.reduction)
+    has_mask_object = description.has_mask_object
+    has_fixed_attention = not has_mask_object and description.request.distance_bias is None
+    shared_step = _SharedStep(cached, description.request.reduction)
     if not isinstance(reduction, HasWholeKernel):
         return shared_step if is_general_step and has_fixed_attention else None
     if is_general_step or cached.call.room_to_grow_bytes < 0:
@@ -342,26 +325,3 @@ def _loop_of(
     )
     fixed_mask = None if has_mask_object else checked.attention.mask
     return _AttentionLoop(without_steps, checked.attention.score, fixed_mask, checked.outputs, checked.gpus)
-
-
-def _described_inputs(
-    sources: Mapping[InputKey, TokenSource], arrays: Mapping[str, Any]
-) -> dict[InputKey, _Input] | None:
-    """Return how to make each source from ``arrays``; None if one was made in another way."""
-    inputs = {}
-    for key, source in sources.items():
-        if key.name not in arrays:
-            return None
-        stored = unconverted(source)
-        if not isinstance(stored, MemorySource) or len(stored.layout.name) != arrays[key.name].ndim:
-            return None
-        described = _Input(key.name, stored.layout, source.dtype, source.shape[1] // stored.shape[1])
-        made = cast("MemorySource", unconverted(described.source(arrays)))
-        if _view_of(made.array) != _view_of(stored.array):
-            return None
-        inputs[key] = described
-    return inputs
-
-
-def _view_of(array: Any) -> tuple[object, ...]:
-    return address_of(array), array.shape, array.strides

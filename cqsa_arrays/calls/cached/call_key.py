@@ -6,9 +6,10 @@ So a new field is covered without a change to this file. A value of an unknown t
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Mapping
-from dataclasses import fields
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, fields
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,17 +18,19 @@ import numpy as np
 
 from ...planner import MASKS
 from ...planner.reduction import Reduction
-from ...planner.whole_plan import HasWholeKernel
+from ...planner.whole_plan import HasFamilies, HasWholeKernel
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition, GivenArray, causal_offsets
 from ...scoring.masking.intervals import Causal, Full, Window
 from ...scoring.scores.score import Distance
-from ...storage import SUPPORTED, Argument, Layout, as_array, describe_argument
+from ...storage import SUPPORTED, Argument, as_array, describe_argument
 from ...storage.kinds.memory import is_plain
 from ...storage.libraries.host import base_memmap, is_mapped
 from ...system.addresses import address_of, address_range, ranges_overlap
+from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
-from ...system.limits import processors, thread_limit
+from ...system.limits import THREADS_VARIABLE, processors
+from ..arguments import check_options
 from ..options import DEFAULTS
 from ..request import NO_STATE, Request, describe_arguments
 
@@ -43,58 +46,8 @@ _VALUE_TYPES = frozenset({
     np.bool_, np.int32, np.int64, np.float32, np.float64, *map(type, SUPPORTED.values()),
 })  # fmt: skip
 _SMALL_MASKS = Full, Causal, Window
-# The axis along the keys, if the heads come before the tokens.
-_KEY_AXES = {"k": -2, "v": -2, "bias": -1, **dict.fromkeys(MASKS, -1)}
 _TOKEN_MAJOR_LAYOUTS = ("bnhd", "nhd")
-
-
-class GrowingShape(NamedTuple):
-    """A shape whose axis of keys counts only by its magnitude, as in decoding."""
-
-    before: tuple[int, ...]
-    key_bits: int
-    # None if that axis has all keys. Any other length must be 1, however many keys there are.
-    other_length: int | None
-    after: tuple[int, ...]
-
-
-class ArrayKey(NamedTuple):
-    """What the checks read of an input. The ``layout`` is None unless it is matched."""
-
-    name: str
-    given_type: type
-    layout: Layout | None
-    shape: tuple[int, ...] | GrowingShape
-    strides: tuple[int, ...]  # only the last one if the keys may grow
-    dtype: np.dtype
-    gpu: int | None
-
-
-class OutKey(NamedTuple):
-    """What the checks and the plan read of an array that is given as ``out``."""
-
-    shape: tuple[int, ...]
-    strides: tuple[int, ...]
-    dtype: np.dtype
-    host_flags: int | None
-    gpu: int | None
-
-
-class LoopKey(NamedTuple):
-    """The part of the key that stays the same from one step of a loop to the next."""
-
-    reduction: Reduction  # without its offset
-    settings: tuple[object, ...]
-    setting_types: tuple[type, ...]  # 1, 1.0 and True are equal, but not all are valid
-    has_mask_object: bool
-    has_distance_bias: bool
-    q_is_k: bool
-    processors: int
-    thread_limit: int | None
-    cupy: object  # the module, if it is imported: "auto" may then choose another device
-    arrays: tuple[ArrayKey, ...]
-    out: tuple[OutKey, ...]
-    out_type: type
+_VECTORS = frozenset("qkv")
 
 
 class StepKey(NamedTuple):
@@ -109,74 +62,107 @@ class StepKey(NamedTuple):
     distance_bias: int
 
 
-class CallDescription(NamedTuple):
-    """The key of a call, and its inputs as NumPy or CuPy arrays. The key has the ``id`` of each ``identified``."""
+@dataclass(slots=True)
+class CallDescription:
+    """The keys of a call, from the widest to the narrowest: ``family``, ``loop`` and ``step``.
 
-    loop: LoopKey
-    step: StepKey
+    Keys are plain tuples, because making named ones would take a tenth of a small call.
+    """
+
+    request: Request
+    # The inputs as NumPy or CuPy arrays.
     arrays: dict[str, Any]
-    identified: tuple[object, ...]
+    # It has only the magnitudes of ``rows`` and ``keys``. None unless the reduction ``HasFamilies``, and q is in RAM.
+    family: Hashable | None
+    # What stays the same from one step of a loop to the next. The keys of attention count only by their magnitude.
+    loop: Hashable
+    # The numbers of queries and keys, if the reduction ``HasFamilies``.
+    rows: int
+    keys: int
+    has_mask_object: bool
+
+    @property
+    def step(self) -> StepKey:
+        request = self.request
+        mask_key: object = None
+        if self.has_mask_object:
+            mask = request.mask
+            mask_key = (mask, causal_offsets(mask)) if type(mask) in _SMALL_MASKS else id(mask)
+        shapes_and_strides = tuple([array.shape + array.strides for array in self.arrays.values()])
+        return StepKey(request.reduction, shapes_and_strides, mask_key, id(request.distance_bias))
+
+    @property
+    def identified(self) -> tuple[object, ...]:
+        """The objects whose ``id`` is in the key of the step."""
+        request = self.request
+        bias = () if request.distance_bias is None else (request.distance_bias,)
+        return (*bias, request.mask) if self.has_mask_object and type(request.mask) not in _SMALL_MASKS else bias
 
 
 def describe_call(request: Request) -> CallDescription | None:
-    """Describe ``request``; None if it cannot be cached. Raises ArgumentError for an array that cannot be read."""
-    if request.state is not NO_STATE or MASKS[0] in request.arguments:
+    """Describe ``request``, which need not be checked; None if it cannot be cached."""
+    arguments = request.arguments
+    if request.state is not NO_STATE or MASKS[0] in arguments:
         return None
     settings = _settings_of(request)
-    if request.options is not DEFAULTS:
-        if type(request.options) is not type(DEFAULTS):
+    options = request.options
+    if options is not DEFAULTS:
+        if type(options) is not type(DEFAULTS):
             return None
-        settings += tuple(vars(request.options).values())
-    setting_types = tuple(map(type, settings))
+        settings += tuple(vars(options).values())
+    setting_types = tuple(map(type, settings))  # 1, 1.0 and True are equal, but not all are valid
     if not _VALUE_TYPES.issuperset(setting_types):  # such as a formula, which could change
         return None
     if request.scale is not None and not request.scale:  # 0.0 equals -0.0, but its scores have another sign
         return None
 
-    arguments = request.arguments
-    identified: tuple[object, ...] = () if request.distance_bias is None else (request.distance_bias,)
     mask = request.mask
-    mask_key: object = None
-    if isinstance(mask, Mask):
+    has_mask_object = mask is not None and type(mask) is not np.ndarray and isinstance(mask, Mask)
+    if has_mask_object:
         mask_arrays = _arrays_of_mask(mask)
         if mask_arrays is None:
             return None
         if mask_arrays:
             arguments = {**arguments, **describe_arguments(**mask_arrays)}
-        if type(mask) in _SMALL_MASKS:
-            mask_key = mask, causal_offsets(mask)
-        else:
-            mask_key = id(mask)
-            identified += (mask,)
     elif mask is not None:
         arguments = {**arguments, "mask1": describe_argument(mask, "mask")}
 
-    described = _described_arrays(request, arguments)
+    reduction = request.reduction
+    has_families = isinstance(reduction, HasFamilies)
+    try:
+        if options.scratch is not None:  # its folder may be gone
+            check_options(options, request.out)
+        described = _described_arrays(arguments, request.layout, has_families)
+    except ArgumentError:  # the checks raise it again, after those that come first
+        return None
     if described is None:
         return None
-    arrays, array_keys = described
-    out_keys = () if request.out is None else _out_keys(request.out, arrays)
-    if out_keys is None:
+    arrays, array_keys, rows, keys = described
+    outs = ((), ()) if request.out is None else _out_keys(request.out, arrays)
+    if outs is None:
         return None
+    out_keys, out_shapes = outs
 
     has_points = request.score is not None and "q" in arrays and "k" in arrays
-    loop = LoopKey(
-        reduction=request.reduction.without_offset(),
-        settings=settings,
-        setting_types=setting_types,
-        has_mask_object=mask_key is not None,
-        has_distance_bias=request.distance_bias is not None,
-        q_is_k=has_points and address_of(arrays["q"]) == address_of(arrays["k"]),
-        processors=processors(),
-        thread_limit=thread_limit(),
-        cupy=sys.modules.get("cupy"),
-        arrays=array_keys,
-        out=out_keys,
-        out_type=type(request.out),
+    shared = (
+        reduction.without_offset(),
+        settings,
+        setting_types,
+        has_mask_object,
+        request.distance_bias is None,
+        has_points and address_of(arrays["q"]) == address_of(arrays["k"]),
+        processors(),
+        os.environ.get(THREADS_VARIABLE),
+        sys.modules.get("cupy"),  # once it is imported, "auto" may choose another device
+        array_keys,
+        rows.bit_length(),
+        keys.bit_length(),
+        out_keys,
+        type(request.out),
     )
-    shapes_and_strides = tuple([array.shape + array.strides for array in arrays.values()])
-    step = StepKey(request.reduction, shapes_and_strides, mask_key, id(request.distance_bias))
-    return CallDescription(loop, step, arrays, identified)
+    family = shared if has_families and type(arrays.get("q")) is np.ndarray else None
+    loop = shared, rows, 0 if isinstance(reduction, HasWholeKernel) else keys, out_shapes
+    return CallDescription(request, arrays, family, loop, rows, keys, has_mask_object)
 
 
 def _arrays_of_mask(mask: Mask) -> dict[str, Any] | None:
@@ -190,23 +176,25 @@ def _arrays_of_mask(mask: Mask) -> dict[str, Any] | None:
 
 
 def _described_arrays(
-    request: Request, arguments: Mapping[str, Argument]
-) -> tuple[dict[str, Any], tuple[ArrayKey, ...]] | None:
-    """Return the ``arguments`` as NumPy or CuPy arrays, and their keys; None if a key would not be enough.
+    arguments: Mapping[str, Argument], layout: str | None, has_families: bool
+) -> tuple[dict[str, Any], tuple[Hashable, ...], int, int] | None:
+    """Return the ``arguments`` as NumPy or CuPy arrays, their keys, and the numbers of queries and keys.
 
-    Such arrays have no labels, so those of a mask or score cannot affect the call.
+    The result is None if a key would not be enough. Such arrays have no labels, so those of a mask or score cannot
+    affect the call. In a family, an axis with all queries or all keys has None as its length.
     """
-    keys_may_grow = isinstance(request.reduction, HasWholeKernel)
+    token_axis = -3 if layout in _TOKEN_MAJOR_LAYOUTS else -2
     arrays = {}
     array_keys = []
-    key_count = 0
+    rows = keys = 0
     for name, argument in arguments.items():
-        if argument.positions or not is_plain(argument.given):
-            return None
-        array = as_array(argument.given, argument.role)
+        array = given = argument.given
+        if type(given) is not np.ndarray:
+            if not is_plain(given):
+                return None
+            array = as_array(given, argument.role)
         shape = array.shape
-        strides = array.strides
-        if not shape:
+        if not shape or (argument.layout is not None and (has_families or argument.positions)):
             return None
         gpu = None
         if type(array) is not np.ndarray:
@@ -214,40 +202,50 @@ def _described_arrays(
         elif not array.flags.aligned or (array.base is not None and base_memmap(array) is not None):
             return None
 
-        if keys_may_grow and name in _KEY_AXES:
-            axis = _key_axis(name, len(shape), request.layout)
-            key_count = key_count or shape[axis]
-            other_length = None if shape[axis] == key_count else shape[axis]
-            shape = GrowingShape(shape[:axis], key_count.bit_length(), other_length, shape[axis + 1 :])
-            strides = strides[-1:]
+        lengths: Hashable
+        if not has_families:
+            lengths = shape, array.strides, argument.layout
+        elif name in _VECTORS:
+            axis = max(token_axis, -len(shape))
+            tokens = shape[axis]
+            if name == "q":
+                rows = tokens
+            elif name == "k":
+                keys = tokens
+            elif tokens != keys:
+                return None
+            lengths = shape[:axis], shape[axis:][1:], array.strides[-1]
+        else:  # a mask or bias
+            tokens = shape[-2] if len(shape) > 1 else -1
+            pairs = None if tokens == rows else tokens, None if shape[-1] == keys else shape[-1]
+            lengths = shape[:-2], pairs, array.strides[-1]
         arrays[name] = array
-        array_keys.append(ArrayKey(name, type(argument.given), argument.layout, shape, strides, array.dtype, gpu))
-    return arrays, tuple(array_keys)
+        array_keys.append((name, type(given), lengths, array.dtype, gpu))
+    return arrays, tuple(array_keys), rows, keys
 
 
-def _key_axis(name: str, rank: int, layout: str | None) -> int:
-    axis = rank + _KEY_AXES[name]
-    if name in ("k", "v") and layout in _TOKEN_MAJOR_LAYOUTS:
-        axis -= 1
-    return max(0, axis)
+def _out_keys(out: Any, inputs: dict[str, Any]) -> tuple[tuple[Hashable, ...], tuple[Hashable, ...]] | None:
+    """Return the key of each array of ``out``, and its shape and strides, which a family checks itself.
 
-
-def _out_keys(out: Any, inputs: dict[str, Any]) -> tuple[OutKey, ...] | None:
-    """Return the key of each array of ``out``; None if it is anything else, or may overlap an input or another."""
-    keys = []
+    The result is None if ``out`` is anything else, or may overlap an input or itself.
+    """
+    keys: list[Hashable] = []
+    shapes = []
     others = list(inputs.values())
     for target in out if type(out) is tuple else (out,):
         if type(target) is np.ndarray and not is_mapped(target):  # the checks look for its file among the inputs
-            key = OutKey(target.shape, target.strides, target.dtype, target.flags.num, None)
+            flags = target.flags
+            # With other strides, its own elements may overlap.
+            keys.append((target.dtype, flags.num, flags.c_contiguous or target.shape + target.strides))
             overlaps = [np.may_share_memory(target, other) for other in others if type(other) is np.ndarray]
         elif is_cupy(target):
-            key = OutKey(target.shape, target.strides, target.dtype, None, target.data.device_id)
+            keys.append((target.dtype, target.data.device_id))
             written = address_range(target)
             overlaps = [ranges_overlap(written, address_range(other)) for other in others]
         else:
             return None
         if any(overlaps):
             return None
-        keys.append(key)
+        shapes.append((target.shape, target.strides))
         others.append(target)
-    return tuple(keys)
+    return tuple(keys), tuple(shapes)

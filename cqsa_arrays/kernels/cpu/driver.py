@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 
+from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div, round_up
@@ -16,7 +18,7 @@ from .codegen.attend import attend_panels
 from .codegen.panels import LAYER_BYTES
 from .codegen.records import AttentionCall
 from .codegen.rows import attend_rows
-from .descriptor import Descriptor
+from .descriptor import Descriptor, Form, Owners
 from .join import join
 from .reader import NO_STREAM, KeyStream
 from .thread_pool import run_items
@@ -65,12 +67,67 @@ def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int
     return item_rows, max_panels, tile.panel_bytes(max_panels, *dims)
 
 
-def folded_item_rows(inputs: Descriptor, item_rows: int, all_heads: int, threads: int) -> int:
+def folded_item_rows(inputs: Form, item_rows: int, all_heads: int, threads: int) -> int:
     """Shorten work items of folded heads to less than a panel, if threads would otherwise have no item."""
     _, _, rows, _, _ = inputs.folded_shape
     rows_per_thread = ceil_div(rows, ceil_div(threads, all_heads))
     min_rows = 1 if inputs.by_rows else host_tile(inputs.dtype).lanes
     return min(item_rows, round_up(rows_per_thread, min_rows))
+
+
+class Items(NamedTuple):
+    """The work items of a launch. ``key_flops`` is their work for each key of a segment."""
+
+    number: int
+    rows: int
+    panels: int
+    scratch_bytes: int
+    key_flops: int
+    # Whether each thread begins with its own range of items. A stream needs them in order, to read its file forwards.
+    in_parts: bool
+
+
+def items_of(form: Form, threads: int, max_panels: int = 0, segments: int = 1, *, is_streamed: bool = False) -> Items:
+    """Divide a launch into work items. Each segment of the keys counts as further batch entries."""
+    batches, heads, rows, head_dim, value_dim = form.folded_shape
+    shape = segments * batches, heads, rows, head_dim, value_dim
+    item_rows, panels, scratch_bytes = work_items(form.dtype, shape, threads, max_panels)
+    all_heads = segments * batches * heads
+    if form.folded_heads > 1 and not is_streamed:  # with a stream, each item would read the keys again
+        item_rows = folded_item_rows(form, item_rows, all_heads, threads)
+    count = all_heads * ceil_div(rows, item_rows)
+    key_flops = all_heads * (rows + READING_ROWS) * (2 * (head_dim + value_dim) + EXP_FLOPS)
+    in_parts = not is_streamed and (all_heads % threads == 0 or count >= MANY_ITEMS * threads)
+    return Items(count, item_rows, panels, scratch_bytes, key_flops, in_parts)
+
+
+class PreparedLaunch:
+    """``compute`` for all launches of one ``form`` whose keys are a single block, and too few for segments."""
+
+    __slots__ = "_empty_value", "_function", "_items", "_threads", "form"
+
+    def __init__(self, form: Form, threads: int, empty_value: float) -> None:
+        self.form = form
+        self._threads = threads
+        self._empty_value = empty_value
+        self._items = items_of(form, threads)
+        self._function = load_item_code(form.dtype, form.by_rows, form.variant.is_biased)
+
+    def run(
+        self, q: np.ndarray, k: np.ndarray, v: np.ndarray, attention: Attention, bias: np.ndarray | None,
+        booleans: np.ndarray | None, targets: Targets,
+    ) -> None:  # fmt: skip
+        count, item_rows, panels, scratch_bytes, key_flops, in_parts = self._items
+        keys = k.shape[2]
+        owners: Owners = []
+        fields, layer_count = self.form.filled(owners, q, ((0, k, v),), attention, bias, booleans)
+        acc, m, normalizer = targets
+        empty_acc = self._empty_value if normalizer is None else 0.0
+        call = AttentionCall.layout.pack(
+            item_rows, panels, keys, *fields, *state_fields(acc, m, normalizer), empty_acc, *NO_STREAM
+        )
+        layer_bytes = LAYER_BYTES * layer_count
+        run_items(self._function, call, count, self._threads, key_flops * keys, layer_bytes, scratch_bytes, in_parts)
 
 
 def compute(
@@ -92,42 +149,34 @@ def compute(
     With a ``stream``, ``inputs`` has a single key block, of which only the shapes and strides are used.
     If the targets are no state, ``empty_value`` is the output of a row that sees no key.
     """
-    batches, heads, rows, head_dim, value_dim = shape = inputs.folded_shape
-    folded_heads = inputs.folded_heads
+    batches, heads, _, _, value_dim = inputs.folded_shape
     acc, m, normalizer = targets
     step_rows, problem_keys = whole
     keys = inputs.key_tokens or 1  # the keys in each segment
     segments = 1
     if problem_keys >= PROBLEM_KEYS_PER_SEGMENT:
         tile = host_tile(inputs.dtype)
-        keys = segment_keys(tile, batches * heads, step_rows * folded_heads, value_dim, problem_keys, keys)
+        keys = segment_keys(tile, batches * heads, step_rows * inputs.folded_heads, value_dim, problem_keys, keys)
         segments = ceil_div(inputs.key_tokens, keys) or 1
     if segments > 1:  # each segment gets its own state, as if it were another batch entry
         segment_states = BlockStatistics.empty((segments, *inputs.shape[:3]), value_dim, inputs.dtype)
-        shape = segments * batches, *shape[1:]
         arrays = segment_states.acc, segment_states.m, segment_states.l
-        acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in arrays)
-    item_rows, max_panels, scratch_bytes = work_items(inputs.dtype, shape, threads, max_panels)
-    all_heads = segments * batches * heads
-    if folded_heads > 1 and not stream:  # with a stream, each item would read the keys again
-        item_rows = folded_item_rows(inputs, item_rows, all_heads, threads)
-    items = all_heads * ceil_div(rows, item_rows)
+        acc, m, normalizer = (x.reshape(segments * batches, *x.shape[2:]) for x in arrays)
+    items = items_of(inputs, threads, max_panels, segments, is_streamed=bool(stream))
     layer_bytes = LAYER_BYTES * inputs.layer_count
     empty_acc = empty_value if normalizer is None else 0.0
     call = AttentionCall.layout.pack(
-        item_rows, max_panels, keys, *inputs.fields, *state_fields(acc, m, normalizer), empty_acc,
-        *(stream.fields(layer_bytes, items) if stream else NO_STREAM),
+        items.rows, items.panels, keys, *inputs.fields, *state_fields(acc, m, normalizer), empty_acc,
+        *(stream.fields(layer_bytes, items.number) if stream else NO_STREAM),
     )  # fmt: skip
-    progress = None if done is None else ItemProgress(done, inputs, item_rows)
+    progress = None if done is None else ItemProgress(done, inputs, items.rows)
     function = load_item_code(inputs.dtype, inputs.by_rows, inputs.variant.is_biased)
-    flops = all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS)
+    flops = items.key_flops * keys
     workspace_bytes = layer_bytes + (stream.size_bytes if stream else 0)
-    scratch = scratch_bytes if scratches is None else scratches
-    # Whether each thread begins with its own range of items. A stream needs them in order, to read its file forwards.
-    in_parts = not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads)
+    scratch = items.scratch_bytes if scratches is None else scratches
     # With segments, no row is finished before the join.
     report = progress.report if progress and segments == 1 else None
-    run_items(function, call, items, threads, flops, workspace_bytes, scratch, in_parts, report)
+    run_items(function, call, items.number, threads, flops, workspace_bytes, scratch, items.in_parts, report)
     if segments > 1:
         join(segment_states, *targets, threads, empty_value)
     if progress:

@@ -231,6 +231,14 @@ class EntryBands(EntryTables):
         first, stop = self.bounds(Range(0, 1)).clip(0, MAX_TOKENS)
         return np.maximum(stop - first, 0).tobytes()
 
+    @property
+    def key_counts(self) -> list[int]:
+        """The number of keys of each entry, if nothing else limits it; otherwise empty."""
+        limits = self.limits
+        if limits.keys is None or not (limits.low is limits.high is limits.queries is None):
+            return []
+        return limits.keys.tolist() * (self.shape[0] // len(limits.keys))
+
     def part(self, batch: Range, heads: Range) -> Mask:
         if len(batch) == 1:
             return self.of(batch.start, 0)

@@ -64,7 +64,7 @@ def test_every_field_of_a_request_and_its_options_is_in_the_key() -> None:
     changed = [replace(request, **{name: special.get(name, 7)}) for name in names]
     changed += [request.with_arrays({name: arrays["out"]}) for name in ("q", "k", "v", "bias", "grad_output", "mask1")]
     changed += [replace(request, options=cqsa.Options(**{field.name: 7})) for field in fields(cqsa.Options)]
-    keys = [description[:2] for description in map(describe_call, [request, *changed]) if description is not None]
+    keys = [(each.loop, each.step) for each in map(describe_call, [request, *changed]) if each is not None]
     assert len(set(keys)) == len(keys) >= len(changed) - 2
 
 
@@ -157,7 +157,7 @@ def test_no_array_mask_or_bias_is_kept_alive(function, monkeypatch) -> None:
     del x, shown, mask, bias
     gc.collect()
     assert [reference() for reference in references] == [None] * len(references)
-    assert not any(set(entries) - {call_cache._LOOP} for entries in call_cache._CALLS.values())
+    assert not any(set(entries) - {call_cache._LOOP, call_cache._FAMILY} for entries in call_cache._CALLS.values())
 
 
 def test_a_mask_is_combined_with_causal_once_while_the_keys_grow() -> None:
