@@ -19,7 +19,7 @@ import numpy as np
 import cqsa_arrays as cqsa
 from cqsa_arrays.demo import show_or_save
 
-POINTS = int(sys.argv[1]) if len(sys.argv) > 1 else 100_000
+POINTS = int(sys.argv[1]) if len(sys.argv) > 1 else 600_000
 MEMORY = "12MiB"
 
 # %%
@@ -117,6 +117,8 @@ for name, mask in {"all points": None, "without outliers": is_ground}.items():
     print(f"{name}: largest error {np.abs(maps[name] - hills(cells[..., 0], cells[..., 1])).max():.2f} m")
 
 # %%
+# The figure shows the buffers of attention, and a corner of both maps.
+
 figure, panels = plt.subplot_mosaic([["buffers", "buffers"], list(maps)], figsize=(8, 7.5), layout="constrained")
 buffers = panels["buffers"]
 left = np.zeros(len(budgets))
@@ -129,7 +131,7 @@ buffers.set_ylabel("budget")
 buffers.set_xlabel("memory of the largest buffers of attention (MiB)")
 buffers.legend(frameon=False)
 for name, heights in maps.items():
-    image = panels[name].imshow(heights, vmin=280, vmax=330, cmap="terrain", origin="lower")
+    image = panels[name].imshow(heights[:100, :100], vmin=280, vmax=330, cmap="terrain", origin="lower")
     panels[name].set_title(name, loc="left")
     panels[name].set_axis_off()
 figure.colorbar(image, ax=[panels[name] for name in maps], label="height (m)")
