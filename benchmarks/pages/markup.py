@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from benchmarks.pages.stored import hardware, is_like_reference, load, processor
 
 QUANTITY = re.compile(r"-|\d[\d.,e-]*( \S+)?")
+SELECTION = re.compile(r"(?P<start>.* --only) (?P<parts>[\w ]+)")
 SECONDS_PER_UNIT = {"years": 365.25 * 86400, "days": 86400, "h": 3600, "min": 60, "s": 1, "ms": 1e-3}
 LEAST_SECONDS = {"years": 730 * 86400, "days": 2 * 86400, "h": 2 * 3600, "min": 120, "s": 1}
 # Targets and diagnostics, which stay in the stored results.
@@ -64,16 +65,27 @@ def origin(result: str) -> str:
     stored = load(result)
     host = f" and {processor(result)}" if "gpu" in stored else ""
     place = ", with all files in RAM" if stored.get("file_system") == "tmpfs" else ""
-    return f"Commit {stored['commit']}, measured {stored['date']} on {hardware(result)}{host}{place}"
+    return f"Commit {stored['commit']}, {stored['date']}, {hardware(result)}{host}{place}"
+
+
+def joined(commands: Iterable[str]) -> list[str]:
+    """Join the commands that differ only in the parts that their ``--only`` selects."""
+    parts: dict[str, list[str]] = {}
+    for command in dict.fromkeys(commands):
+        selection = SELECTION.fullmatch(command)
+        if selection:
+            parts.setdefault(selection["start"], []).append(selection["parts"])
+        else:
+            parts[command] = []
+    return [" ".join([start, *selected]) for start, selected in parts.items()]
 
 
 def caption(*results: str) -> str:
     """Return the commands that measure some results, with a line for each origin."""
     commands: dict[str, list[str]] = {}
     for result in results:
-        command = load(result)["command"]
-        commands.setdefault(origin(result), []).append(f"`{command}`")
-    lines = [f"{words}: {', '.join(dict.fromkeys(texts))}" for words, texts in commands.items()]
+        commands.setdefault(origin(result), []).append(load(result)["command"])
+    lines = [f"{words}: `{'`, `'.join(joined(texts))}`" for words, texts in commands.items()]
     return f"<small>{'<br>'.join(lines)}</small>"
 
 

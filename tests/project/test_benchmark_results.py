@@ -51,7 +51,7 @@ def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(markup
     date = stored.load("new")["date"]
     assert markup.stored_table("new") == (
         "| N | ratio |\n| ---: | ---: |\n| 8 | 1.5 |\n\n"
-        f"<small>Commit def5678, measured {date} on NVIDIA A100 and 2 cores of Intel Xeon (AVX-512): "
+        f"<small>Commit def5678, {date}, NVIDIA A100 and 2 cores of Intel Xeon (AVX-512): "
         "`python -m benchmarks.cpu.masks --tokens 8`</small>"
     )
 
@@ -61,9 +61,16 @@ def test_a_caption_names_each_commit_but_that_of_the_page(markup, store):
     store("new")
     assert markup.table(["Task"], [markup.Row("old", "first"), markup.Row("new", "second")]) == (
         "| Task |\n| --- |\n| first |\n| second |\n\n"
-        "<small>Commit 0000000, measured 2026-05-31 on 2 cores of Intel Xeon (AVX-512): `run old`<br>"
+        "<small>Commit 0000000, 2026-05-31, 2 cores of Intel Xeon (AVX-512): `run old`<br>"
         "Measured with: `run new`</small>"
     )
+
+
+def test_a_caption_joins_the_parts_of_one_script(markup, store):
+    for name, command in {"a": "run --only a", "b": "other", "c": "run --only c d", "d": "run --only a --fast"}.items():
+        store(name, command=command)
+    commands = "`run --only a c d`, `other`, `run --only a --fast`"
+    assert markup.caption("a", "b", "c", "d", "a") == f"<small>Measured with: {commands}</small>"
 
 
 def test_calls_are_counted_by_their_speed_before_it_is_rounded(store):
