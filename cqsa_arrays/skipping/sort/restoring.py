@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -18,12 +18,15 @@ from ...system.lazy_loading import LazyModule
 from ..inputs.file_arrays import Array
 from ..inputs.reading import Resources, each_block
 from ..inputs.scratch import ScratchFile
-from .permutation import PLACE_BYTES, PlacedRows, permuted
+from .permutation import PLACE_BYTES, PlacedRows, new_permutation, share_of
 
 if TYPE_CHECKING:
     import cupy
 else:
     cupy = LazyModule("cupy")
+
+# A thread that restores an output gets at least this much of it, and of the memory. With less, its writes are short.
+THREAD_BYTES = 2 << 20
 
 
 class Scores(NamedTuple):
@@ -127,7 +130,8 @@ class Order:
         def write(places: Range, vectors: np.ndarray) -> None:
             array[places.slice] = xp.asarray(vectors.view(array.dtype))
 
-        self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write, scratch)
+        max_threads = self.resources.threads if xp is np else 1  # only this thread has the GPU's stream
+        self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write, scratch, max_threads)
 
     def _restore_heads(
         self, orders: list[Array], data_set: stored.Rows, position: int, file: RawFile, scratch: ScratchFile
@@ -153,7 +157,7 @@ class Order:
         def write(places: Range, vectors: np.ndarray) -> None:
             file.write_from(vectors, position + places.start * vector_bytes)
 
-        self._restore(len(orders[0]), heads, vector_bytes, read, write, scratch)
+        self._restore(len(orders[0]), heads, vector_bytes, read, write, scratch, self.resources.threads)
 
     def _restore(
         self,
@@ -163,12 +167,24 @@ class Order:
         read: Callable[[Range], PlacedRows],
         write: Callable[[Range, np.ndarray], None],
         scratch: ScratchFile,
+        max_threads: int,
     ) -> None:
         """Permute ``tokens * heads`` vectors in place. All are read before the first is written."""
         block_tokens = max(1, self.resources.slice_bytes // (heads * max(8, vector_bytes)))
-        blocks = map(read, each_block(Range(0, tokens), block_tokens))
         room_bytes = _room_bytes(self.spare_bytes, self.resources)
-        for places, vectors in permuted(blocks, tokens * heads, vector_bytes, room_bytes, scratch):
-            for some in self.resources.slices(len(places), vector_bytes):
-                write(Range(places.start + some.start, places.start + some.stop), vectors[some.slice])
-            self.resources.advance(0)
+        threads = max(1, min(max_threads, min(room_bytes, tokens * heads * vector_bytes) // THREAD_BYTES))
+        permutation = new_permutation(tokens * heads, vector_bytes, room_bytes, threads, scratch)
+
+        def read_share(thread: int) -> Iterator[PlacedRows]:
+            for some in each_block(share_of(tokens, thread, threads), block_tokens):
+                self.resources.advance(0)
+                yield read(some)
+
+        def write_share(thread: int) -> None:
+            for places, vectors in permutation.in_order(thread):
+                for some in self.resources.slices(len(places), vector_bytes):
+                    write(some.shifted(places.start), vectors[some.slice])
+                self.resources.advance(0)
+
+        self.resources.map(permutation.add, map(read_share, range(threads)))
+        self.resources.map(write_share, range(threads))
