@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from ..kernels.cuda.variant import Variant
@@ -108,7 +107,7 @@ class Compiled(Ability):
         """Return a ``WholeKernel`` for this plan of one step, or None. One that ``replaces_passes`` runs alone."""
         return None
 
-    def tree_step(self, first: TreePass, problem_of: Callable[[], Problem]) -> Any:
+    def tree_step(self, first: TreePass, problem: Problem) -> Any:
         """Return the ``WholeKernel`` that searches trees in memory, for a reduction that ``ranks_keys``."""
         raise NotImplementedError
 

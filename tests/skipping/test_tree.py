@@ -43,7 +43,7 @@ def trees(monkeypatch):
 
 @pytest.fixture
 def _any_size(monkeypatch):
-    monkeypatch.setattr(tree_pass, "tree_pairs", lambda *_: 0)
+    monkeypatch.setattr(tree_pass, "PLACE_PAIRS", 10**9)
     monkeypatch.setattr(tree, "MIN_ITEM_PAIRS", 1)
 
 

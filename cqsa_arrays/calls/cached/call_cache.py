@@ -219,7 +219,9 @@ def remember(
     """Keep a ``call`` whose ``sources`` can be made again from the arrays of a description."""
     first = passes[0]
     inputs = cached_inputs(sources, description.arrays)
-    if inputs is None or may_depend_on_elements(first):
+    if inputs is None or (call.has_tree and first.inputs.masks):  # that step refers to the arrays of its mask
+        return
+    if not call.has_tree and may_depend_on_elements(first):
         return
     cached = _CachedCall(call, inputs, first.attention)
     request = first.request

@@ -14,7 +14,7 @@ from ...scoring.masking import tables
 from ...scoring.masking.algebra import is_listed
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition, grid_of, intervals_of, joined_by, parts_of
-from ...scoring.masking.intervals import PiecewiseMask
+from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.masking.segment_ids import Segments, segments_of_tree
 from ...scoring.masking.visible import resolved
 from ...scoring.ranges import Range
@@ -242,6 +242,8 @@ class Visibility:
 
     def extent(self, intervals: Mask) -> VisibleExtent:
         """Return the rows and the keys that occur in the ``intervals`` of one head."""
+        if type(intervals) is Full and self.lengths["query"] and self.lengths["key"]:
+            return VisibleExtent(np.array([[0, self.lengths["query"]]]), np.array([[0, self.lengths["key"]]]))
         rows, keys, _ = tables.rectangles(tables_of(intervals), Range(0, self.lengths["query"]))
         keys = keys.clip(0, self.lengths["key"])
         has_keys = keys[0] < keys[1]
