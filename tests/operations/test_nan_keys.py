@@ -4,6 +4,7 @@ import os
 
 import numpy as np
 import pytest
+from support.cases.skipping_cases import without_trees
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.main import main
@@ -182,6 +183,7 @@ def test_nan_queries_cause_no_pass_over_the_keys(route, monkeypatch):
 @pytest.mark.parametrize("options", [{}, {"skip": False}, {"skip": False, "chunks": 7}, {"durable": True}], ids=str)
 def test_the_call_stops_at_the_first_rows(cause, options, monkeypatch):
     count = 20_000
+    without_trees(monkeypatch)
     monkeypatch.setattr(thread_pool, "SLICE_NS", 1)  # the kernel reports after each work item
     rows = {}  # that each launch has computed
     finish = ItemProgress.finish

@@ -2,6 +2,7 @@
 
 import logging
 import os
+from functools import partial
 from pathlib import Path
 
 import h5py
@@ -13,6 +14,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.durable import status
 from cqsa_arrays.operations.top_k import tree
+from cqsa_arrays.operations.top_k.tree_step import TreeStep
 from cqsa_arrays.skipping import first_pass, tree_pass
 from cqsa_arrays.skipping.search.paged_tree import TreeSizes
 from cqsa_arrays.verification.partial import verify_partial
@@ -109,12 +111,15 @@ def test_drawn_calls_have_the_bits_of_all_pairs(trees, monkeypatch, route, seed)
 
 @pytest.mark.usefixtures("_any_size")
 @pytest.mark.parametrize("out", [None, "out.h5"])
-def test_a_key_with_nan_is_refused_by_its_index(trees, out):
+def test_a_key_with_nan_is_refused_by_its_index_at_the_first_rows(trees, monkeypatch, out):
+    items, fields = [], tree.Lists.fields
+    monkeypatch.setattr(tree.Lists, "fields", lambda self, row: items.append(row) or fields(self, row))
+    monkeypatch.setattr(tree, "MAX_ITEM_PAIRS", 1)  # an item is then 16 rows
     x = np.random.default_rng(0).random((3000, 2))
     x[[1234, 2000], 1] = np.nan
     with pytest.raises(cqsa.ArgumentError, match="key 1234 has NaN"):
-        cqsa.top_k(x, x, 3, score=DISTANCE, out=out, device="cpu")
-    assert trees
+        cqsa.top_k(x, x, 3, score=DISTANCE, out=out, device="cpu", options=Options(threads=1))
+    assert 0 < len(items) < 10
 
 
 @pytest.mark.usefixtures("_any_size")
@@ -134,6 +139,19 @@ def test_small_and_uneven_calls_search_a_tree(trees, queries, keys):
     rng = np.random.default_rng(0)
     cqsa.top_k(rng.random((queries, 3), "f4"), rng.random((keys, 3), "f4"), 8, score=DISTANCE, device="cpu")
     assert trees == [0]
+
+
+def test_a_cached_step_takes_other_points_and_masks(trees, monkeypatch):
+    steps, make = [], TreeStep.__init__
+    monkeypatch.setattr(TreeStep, "__init__", lambda *arguments: steps.append(make(*arguments)))
+    rng = np.random.default_rng(0)
+    x, y = rng.random((2, 2000, 3), "f4")
+    windows = [~cqsa.window(width, 0) for width in (0, 0, 0, 9)]
+    for q, mask in zip([x, x, y, x, x, x], [*windows, *(rng.random((2, 2000)) < 0.9)], strict=True):
+        call = partial(cqsa.top_k, q, x, 4, score=DISTANCE, mask=mask, device="cpu")
+        assert_same_bits(call(), call(options=ALL_PAIRS))
+    assert len(trees) == 6
+    assert len(steps) < 6
 
 
 @pytest.mark.parametrize(

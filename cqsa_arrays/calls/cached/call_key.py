@@ -87,7 +87,7 @@ class CallDescription:
         mask_key: object = None
         if self.has_mask_object:
             mask = request.mask
-            mask_key = (mask, causal_offsets(mask)) if type(mask) in _SMALL_MASKS else id(mask)
+            mask_key = (mask, causal_offsets(mask)) if _is_small(mask) else id(mask)
         shapes_and_strides = tuple([array.shape + array.strides for array in self.arrays.values()])
         return StepKey(request.reduction, shapes_and_strides, mask_key, id(request.distance_bias))
 
@@ -96,7 +96,17 @@ class CallDescription:
         """The objects whose ``id`` is in the key of the step."""
         request = self.request
         bias = () if request.distance_bias is None else (request.distance_bias,)
-        return (*bias, request.mask) if self.has_mask_object and type(request.mask) not in _SMALL_MASKS else bias
+        return (*bias, request.mask) if self.has_mask_object and not _is_small(request.mask) else bias
+
+
+def _is_small(mask: Mask) -> bool:
+    """Whether a mask is only a few integers, as ``window(3, 3)`` and ``~window(0, 0)`` are."""
+    if type(mask) is not Condition:
+        return type(mask) in _SMALL_MASKS
+    match mask.node:
+        case ("not", ("within", hidden, "query", "key", 0.0, 0.0)):
+            return type(hidden) is Window and type(mask.intervals) is Full
+    return False
 
 
 def describe_call(request: Request) -> CallDescription | None:
