@@ -79,7 +79,7 @@ def top_k(
     With `gaussian` or `laplacian` and no bias, in up to 8 dimensions and for a ``count`` of up to 256, a large call on
     the CPU searches a k-d tree of the keys. Points that exceed ``memory`` are sorted through scratch files. The mask
     may select keys and queries, and hide a window, as ``~window(0, 0)`` does. The results are the same as without the
-    tree. ``top_k.plan`` says whether a call uses it.
+    tree.
 
     Examples
     --------
