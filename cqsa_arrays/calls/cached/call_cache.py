@@ -34,8 +34,9 @@ from ..rasters import as_searched
 from ..request import Pass, Request, Scoring
 from ..scores import checked_bias, has_large_bias
 from ..skipping import possible_first_pass
-from ..whole_call import InputKey, WholeCall, WholeStep, attention_kernel, hidden_queries
-from .call_key import CallDescription, describe_call
+from ..whole_call import BOUNDS, InputKey, WholeCall, WholeStep, attention_kernel, hidden_queries
+from .call_key import CallDescription, StepKey, describe_call
+from .entry_bounds import EntryBounds, TakesBounds, entry_bands
 from .family import MAX_FLOPS, MAX_PAIRS, family_of
 from .inputs import CachedInput, cached_inputs, needs_other_plan
 
@@ -50,6 +51,8 @@ class _CachedCall(NamedTuple):
     call: WholeCall
     inputs: dict[InputKey, CachedInput]
     attention: Attention
+    # Set if the mask of each call is the input ``BOUNDS``. The ``attention`` then has none.
+    entry_bounds: EntryBounds | None = None
 
     def with_single_step(self, step: WholeStep, attention: Attention) -> _CachedCall | None:
         """Return the call with this one step instead of its own; None if that does not fit the host's budget."""
@@ -88,8 +91,15 @@ class _AttentionLoop:
         if kernel is None or kernel.size_bytes > self.checked.call.room_to_grow_bytes:
             return None
         keys = {key.name: key for key in described}
+        cached = self.checked
+        entry_bounds = EntryBounds.of_pass(checked)
+        if entry_bounds is not None:
+            keys[BOUNDS.name] = BOUNDS
+            cached = cached._replace(entry_bounds=entry_bounds)
+            kernel = cast("TakesBounds", kernel).without_mask()
+            attention = Attention(Full(), self.score, attention.bias)
         step = WholeStep.of(kernel, keys, self.outputs, hidden_queries(checked))
-        return self.checked.with_single_step(step, attention)
+        return cached.with_single_step(step, attention)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +130,7 @@ _CALLS: dict[Hashable, dict[Hashable, _Entry]] = {}
 _LOOP = "loop"
 _FAMILY = "family"
 _COPY = "copy"
+_BANDS = "bands"
 # The ids of the masks and biases at whose end the caches of plans are cleared.
 _WATCHED_IDS: set[int] = set()
 
@@ -133,35 +144,58 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
             if results is not None:
                 return results
     entries = _CALLS.get(description.loop, {})
-    entry = entries.get(description.step)
-    cached = _next_step(entries, request, description) if entry is None else entry.value
+    step_key = description.step
+    entry = entries.get(step_key)
+    cached = _next_step(entries, description, step_key) if entry is None else entry.value
     if cached is None:
         return None
     arrays = description.arrays
     if needs_other_plan(request, cached.attention.score, cached.inputs.values(), arrays):
         return None
+    attention = cached.attention
+    bounds = None
+    if cached.entry_bounds is not None:
+        bands = entry_bands(request)
+        assert bands is not None
+        attention = Attention(bands, attention.score, attention.bias)
+        bounds = cached.entry_bounds.of(bands)
+        if bounds is None:
+            return None
     if request.scoring_note is not None:
-        request.scoring_note.append(Scoring(cached.attention, "bias" in arrays, arrays["k"].size))
+        request.scoring_note.append(Scoring(attention, "bias" in arrays, arrays["k"].size))
     in_place: dict[InputKey, Any] = {}
     sources: dict[InputKey, TokenSource] = {}
     for key, described in cached.inputs.items():
         if key.copy_shape is not None:
             sources[key] = described.source(arrays)
-            if key.name == "bias" and has_large_bias(request.reduction, cached.attention, sources[key]):
+            if key.name == "bias" and has_large_bias(request.reduction, attention, sources[key]):
                 return None
         elif cached.call.gpu is None:
             in_place[key] = described.layout.logical(arrays[key.name])
         else:
             in_place[key] = with_usual_strides(described.layout.logical(arrays[key.name]))
-    return cached.call.run(request, in_place, sources)
+    return cached.call.run(request, in_place, sources, bounds=bounds)
 
 
-def _next_step(entries: dict[Hashable, _Entry], request: Request, description: CallDescription) -> _CachedCall | None:
-    """Make and keep the call of ``request`` from what the calls of its loop share, if that is known."""
+def _next_step(entries: dict[Hashable, _Entry], description: CallDescription, step_key: StepKey) -> _CachedCall | None:
+    """Return a call from what the calls of its loop share, and keep it; None if that is not known."""
     loop = entries.get(_LOOP)
-    cached = None if loop is None else loop.value.step_for(request, description)
-    if cached is not None:
-        _store(description, description.step, cached, description.identified)
+    if loop is None:
+        return None
+    request = description.request
+    bands = entry_bands(request)
+    key_of_any_bands = None if bands is None else (_BANDS, bands.has_only_diagonals, step_key._replace(mask=None))
+    shared = entries.get(key_of_any_bands)
+    if shared is not None:
+        return shared.value
+    cached = loop.value.step_for(request, description)
+    if cached is None:
+        return None
+    if cached.entry_bounds is None:
+        _store(description, step_key, cached, description.identified)
+    else:
+        biases = [] if request.distance_bias is None else [request.distance_bias]
+        _store(description, key_of_any_bands, cached, biases)
     return cached
 
 

@@ -96,9 +96,16 @@ def _are_all_diagonals(mask: HeadMasks) -> bool:
     return all(diagonals_of(layer) for row in mask.masks for head_mask in row for layer in head_mask.layers)
 
 
+def layer_count(mask: Mask) -> int:
+    """Return ``len(mask.layers)``. Making the one layer of ``EntryBands`` takes longer than a small call."""
+    return 1 if isinstance(mask, EntryBands) else len(mask.layers)
+
+
 def bounded_layers(mask: Mask) -> int:
     """Return how many layers need an array of bounds. If the mask differs by batch entry or head, all count."""
-    return sum(mask.by_batch or mask.by_head or diagonals_of(layer) is None for layer in mask.layers)
+    if mask.by_batch or mask.by_head:
+        return layer_count(mask)
+    return sum(diagonals_of(layer) is None for layer in mask.layers)
 
 
 def slot_shape(mask: Mask, heads: int, heads_per_entry: int, rows: int) -> tuple[int, int]:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 from ...engine.cuda.self_test import ProbeSpec, require_self_test
 from ...kernels.base import KeyBlock
 from ...kernels.cuda import recording
-from ...kernels.cuda.bounds import BOUND_SLOTS, Bounds, bounded_layers, has_only_diagonals, slot_shape
+from ...kernels.cuda.bounds import BOUND_SLOTS, Bounds, bounded_layers, has_only_diagonals, layer_count, slot_shape
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.mask_filler import MaskScratch
@@ -23,6 +25,7 @@ from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import is_computed
+from ...scoring.masking.intervals import Full
 from ...storage.base.dtypes import dtype_name
 from ...storage.sources.inputs import MASKS, Inputs
 from ...system.arithmetic import ceil_div
@@ -62,8 +65,9 @@ class DeviceWhole:
         self._real = "f8" if dtype == "float64" else "f4"
         self._rows_per_key_head = rows * heads // key_heads
         # Each layer, and each tile of a condition, is a launch that adds to the state.
-        self._keeps_state = keeps_state or len(mask.layers) > 1 or is_computed(mask)
+        self._keeps_state = keeps_state or layer_count(mask) > 1 or is_computed(mask)
         self._mask_names = [name for name in MASKS if name in inputs.named]
+        self._gets_diagonals = False  # see ``without_mask``
         self._tiling = None
         self.table_bytes = 0
         if can_tile(mask):
@@ -104,13 +108,19 @@ class DeviceWhole:
             reals += 3 * state_size
         self.size_bytes = reals * itemsize + BOUND_SLOTS * bounds_bytes + tile_bytes + 5 * DEVICE_ALIGNMENT
 
+    def without_mask(self) -> DeviceWhole:
+        """Return a kernel that reads the input "bounds" instead of its mask, which must be ``EntryBands``."""
+        kernel = copy.copy(self)
+        kernel.attention = replace(self.attention, mask=Full())
+        kernel._bounded_layers = 0
+        kernel._gets_diagonals = has_only_diagonals(self.attention.mask)
+        return kernel
+
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
-        """Queue the launches. An input "bounds" replaces those of the mask; see ``calls/cached/entry_bounds.py``."""
         q, k = inputs["q"], inputs["k"]
         bounds = None
         if "bounds" in inputs:
-            given = inputs["bounds"]
-            bounds = Bounds(given, has_only_diagonals(self.attention.mask), given.data.ptr)
+            bounds = Bounds(inputs["bounds"], self._gets_diagonals, inputs["bounds"].data.ptr)
         out: Any = outputs.get("out")
         lse = outputs.get("lse")
         fields = []  # acc, m and l, if the call needs a state
@@ -119,7 +129,7 @@ class DeviceWhole:
             fields = [acc, outputs["m"], outputs["l"]]
         elif lse is not None:
             out = lse[..., None]  # a placeholder: without values, nothing is written to it
-        kernel = self._kernel_with_workspace(inputs.get("tables"), has_bounds=bounds is not None)
+        kernel = self._kernel_with_workspace(inputs.get("tables"))
         v = inputs["v"] if "v" in inputs else k[..., :0]
         if self._keeps_state and not fields:
             accumulates_in_out = lse is None and out.dtype == self._real
@@ -144,7 +154,7 @@ class DeviceWhole:
             return ScoreMemory.of(score, arrays, slot_count=1)
         return ScoreMemory(deque(arrays), DeviceTables(score, tables, is_loaded=True))
 
-    def _kernel_with_workspace(self, tables: Any | None, *, has_bounds: bool) -> CudaKernel:
+    def _kernel_with_workspace(self, tables: Any | None) -> CudaKernel:
         """Allocate one slot of each kind, which is enough because the launches of a stream follow each other."""
         spec = ProbeSpec(self.head_dim, self.value_dim, self.attention, self.bias_dtype)
         bounds_shape = self._bounded_layers, *self._bounds_shape
@@ -155,7 +165,7 @@ class DeviceWhole:
             mask_scratch=MaskScratch(recording.empty(tiling.size_bytes, bool), tiling) if tiling else None,
             pairs=self.bias_dtype, rows=self._rows_per_key_head, part_keys=self._part_keys,
             check=partial(require_self_test, spec),
-            bounds=list(recording.empty(bounds_shape, "i8")) if self._bounded_layers and not has_bounds else (),
+            bounds=list(recording.empty(bounds_shape, "i8")) if self._bounded_layers else (),
             numbers=self._score_memory(tables),
             partial=[recording.empty(self._partial_size, self._real)] if self._partial_size else (),
             scores=[recording.empty(self._scores_size, self._real)] if self._scores_size else (),

@@ -59,6 +59,20 @@ class Limits:
         fields = self.low, self.high, self.keys, self.queries
         return Limits(*(field if field is None or len(field) == 1 else field[batch.slice] for field in fields))
 
+    def bounds(self, entries: int, rows: Range) -> NDArray[np.int64]:
+        """Return the first key of each row, and the one after its last: (2, entries, rows)."""
+        tokens = np.arange(rows.start, rows.stop)
+        bounds = np.empty((2, entries, len(tokens)), np.int64)
+        bounds[0] = -END if self.low is None else self.low[:, None] + tokens
+        bounds[1] = END if self.keys is None else self.keys[:, None]
+        if self.high is not None:
+            np.minimum(bounds[1], self.high[:, None] + tokens, out=bounds[1])
+        if self.queries is not None:
+            np.copyto(bounds, _NO_KEYS, where=tokens >= self.queries[:, None])
+        if self.low is not None and self.high is not None:
+            np.copyto(bounds, _NO_KEYS, where=(self.low >= self.high)[:, None])
+        return bounds
+
     def transposed(self) -> Limits:
         """Return the limits by which key j sees the rows that see it."""
         low, high = (None if diagonal is None else 1 - diagonal for diagonal in (self.high, self.low))
@@ -261,18 +275,7 @@ class EntryBands(EntryTables):
 
     def bounds(self, rows: Range) -> NDArray[np.int64]:
         """Return the first key of each row, and the one after its last: (2, entries, rows)."""
-        limits = self.limits
-        tokens = np.arange(rows.start, rows.stop)
-        bounds = np.empty((2, self.shape[0], len(tokens)), np.int64)
-        bounds[0] = -END if limits.low is None else limits.low[:, None] + tokens
-        bounds[1] = END if limits.keys is None else limits.keys[:, None]
-        if limits.high is not None:
-            np.minimum(bounds[1], limits.high[:, None] + tokens, out=bounds[1])
-        if limits.queries is not None:
-            np.copyto(bounds, _NO_KEYS, where=tokens >= limits.queries[:, None])
-        if limits.low is not None and limits.high is not None:
-            np.copyto(bounds, _NO_KEYS, where=(limits.low >= limits.high)[:, None])
-        return bounds
+        return self.limits.bounds(self.shape[0], rows)
 
     @lazy_attribute
     def joined_tables(self) -> tuple[Table, NDArray[np.int64]]:
