@@ -178,7 +178,8 @@ def test_a_capture_is_refused_as_with_an_empty_cache():
 def test_the_shared_step_keeps_no_mask_and_no_device_memory(replays):
     arrays = inputs()
     pool = cupy.get_default_memory_pool()
-    gc.collect()
+    while gc.collect():  # some garbage of earlier tests takes a second collection
+        pass
     before_bytes = pool.used_bytes()
     references = []
     for step in range(CALLS_BEFORE_REPLAY + 1):

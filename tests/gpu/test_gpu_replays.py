@@ -106,7 +106,8 @@ def test_a_recording_keeps_no_array_and_no_device_memory(replays) -> None:
 
     mask = cqsa.lengths(1599)
     pool = cupy.get_default_memory_pool()
-    gc.collect()
+    while gc.collect():  # some garbage of earlier tests takes a second collection
+        pass
     before_bytes = pool.used_bytes()
     keys = loop()
     assert replays.called
