@@ -20,7 +20,7 @@ def as_whole():
 
 
 def by_executor():
-    return mock.patch.multiple(run, plan_whole=lambda _: None, describe_call=lambda _: None)
+    return mock.patch.multiple(run, plan_whole=lambda *_: None, describe_call=lambda _: None)
 
 
 def arrays_of(result):
