@@ -20,7 +20,8 @@ def as_whole():
 
 
 def by_executor():
-    return mock.patch.multiple(run, plan_whole=lambda *_: None, describe_call=lambda _: None)
+    skipped = "plan_whole", "describe_call", "describe_member"
+    return mock.patch.multiple(run, **dict.fromkeys(skipped, lambda *_: None))
 
 
 def arrays_of(result):

@@ -39,6 +39,7 @@ from .call_key import CallDescription, StepKey, describe_call
 from .entry_bounds import EntryBounds, TakesBounds, entry_bands
 from .family import MAX_FLOPS, MAX_PAIRS, family_of
 from .inputs import CachedInput, cached_inputs, needs_other_plan
+from .member import Member
 
 # The entries of one loop, and of all. A full cache is emptied.
 MAX_STEPS = 64
@@ -125,7 +126,7 @@ class _Entry(NamedTuple):
 
 
 # The entries of each loop: calls by their ``StepKey``, results of ``cached_check``, the copies of ``detached``,
-# and under _LOOP what calls share. The key of a family has only the entry _FAMILY.
+# and under _LOOP what calls share. The key of a family has only the entry _FAMILY, which may hold None.
 _CALLS: dict[Hashable, dict[Hashable, _Entry]] = {}
 _LOOP = "loop"
 _FAMILY = "family"
@@ -135,14 +136,20 @@ _BANDS = "bands"
 _WATCHED_IDS: set[int] = set()
 
 
+def run_family(member: Member) -> dict[str, Any] | None:
+    """Return the results of a small call on the CPU; None if it has no family, or if that leaves it to the checks."""
+    entries = _CALLS.get(member.key)
+    family = entries and entries[_FAMILY].value
+    return family.run(member) if family else None
+
+
+def may_begin_family(member: Member | None) -> bool:
+    """Whether no call with the key of ``member`` is known. It then needs the checks, of which a family is made."""
+    return member is not None and member.key not in _CALLS
+
+
 def run_cached(request: Request, description: CallDescription) -> dict[str, Any] | None:
     """Return the results of a call like an earlier one; None if none is cached, or if ``WholeCall.run`` gives up."""
-    if description.family is not None:
-        entries = _CALLS.get(description.family)
-        if entries:
-            results = entries[_FAMILY].value.run(request, description)
-            if results is not None:
-                return results
     entries = _CALLS.get(description.loop, {})
     step_key = description.step
     entry = entries.get(step_key)
@@ -248,8 +255,9 @@ def may_depend_on_elements(first: Pass) -> bool:
 
 
 def remember(
-    description: CallDescription, passes: Sequence[Pass], call: WholeCall, sources: Mapping[InputKey, TokenSource]
-) -> None:
+    description: CallDescription, passes: Sequence[Pass], call: WholeCall, sources: Mapping[InputKey, TokenSource],
+    member: Member | None,
+) -> None:  # fmt: skip
     """Keep a ``call`` whose ``sources`` can be made again from the arrays of a description."""
     first = passes[0]
     inputs = cached_inputs(sources, description.arrays)
@@ -264,13 +272,12 @@ def remember(
         return  # the next arrays may be moderate
     if _table_bytes(first) > MAX_SHARED_TABLE_BYTES:
         _watch(description.identified)
-    if description.family is not None and description.family not in _CALLS:
-        family = family_of(description, first, call, inputs)
-        if family is not None:
-            _make_room()
-            _CALLS[description.family] = {_FAMILY: _Entry(family, [])}
-            if family.attention_of(description.request, description) is not None:
-                return
+    if member is not None and may_begin_family(member):
+        family = family_of(member, description, first, call, inputs)
+        _make_room()
+        _CALLS[member.key] = {_FAMILY: _Entry(family, [])}
+        if family is not None and family.attention_of(member) is not None:
+            return
     _store(description, description.step, cached, description.identified)
     loop = _loop_of(description, passes, cached)
     if loop is not None:

@@ -18,7 +18,7 @@ import numpy as np
 
 from ...planner import MASKS
 from ...planner.reduction import Reduction
-from ...planner.whole_plan import HasFamilies, HasWholeKernel
+from ...planner.whole_plan import HasWholeKernel
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition, GivenArray, causal_offsets
 from ...scoring.masking.intervals import Causal, Full, Window
@@ -41,13 +41,14 @@ _DESCRIBED = frozenset({
 })  # fmt: skip
 _settings_of = attrgetter(*(field.name for field in fields(Request) if field.name not in _DESCRIBED))
 # Values of these classes cannot change, and are small.
-_VALUE_TYPES = frozenset({
+VALUE_TYPES = frozenset({
     type(None), bool, int, float, str, type, type(Path()), Distance,
     np.bool_, np.int32, np.int64, np.float32, np.float64, *map(type, SUPPORTED.values()),
 })  # fmt: skip
 _SMALL_MASKS = Full, Causal, Window
-_TOKEN_MAJOR_LAYOUTS = ("bnhd", "nhd")
-_VECTORS = frozenset("qkv")
+TOKEN_MAJOR_LAYOUTS = ("bnhd", "nhd")
+# The axis along the keys, if the heads come before the tokens.
+_KEY_AXES = {"k": -2, "v": -2, "bias": -1, **dict.fromkeys(MASKS, -1)}
 
 
 class StepKey(NamedTuple):
@@ -64,21 +65,14 @@ class StepKey(NamedTuple):
 
 @dataclass(slots=True)
 class CallDescription:
-    """The keys of a call, from the widest to the narrowest: ``family``, ``loop`` and ``step``.
-
-    Keys are plain tuples, because making named ones would take a tenth of a small call.
-    """
+    """The key of a call: that of its ``loop``, and that of its ``step``."""
 
     request: Request
     # The inputs as NumPy or CuPy arrays.
     arrays: dict[str, Any]
-    # It has only the magnitudes of ``rows`` and ``keys``. None unless the reduction ``HasFamilies``, and q is in RAM.
-    family: Hashable | None
     # What stays the same from one step of a loop to the next. The keys of attention count only by their magnitude.
+    # It is a plain tuple, because a named one is slow to make.
     loop: Hashable
-    # The numbers of queries and keys, if the reduction ``HasFamilies``.
-    rows: int
-    keys: int
     has_mask_object: bool
 
     @property
@@ -121,7 +115,7 @@ def describe_call(request: Request) -> CallDescription | None:
             return None
         settings += tuple(vars(options).values())
     setting_types = tuple(map(type, settings))  # 1, 1.0 and True are equal, but not all are valid
-    if not _VALUE_TYPES.issuperset(setting_types):  # such as a formula, which could change
+    if not VALUE_TYPES.issuperset(setting_types):  # such as a formula, which could change
         return None
     if request.scale is not None and not request.scale:  # 0.0 equals -0.0, but its scores have another sign
         return None
@@ -138,23 +132,22 @@ def describe_call(request: Request) -> CallDescription | None:
         arguments = {**arguments, "mask1": describe_argument(mask, "mask")}
 
     reduction = request.reduction
-    has_families = isinstance(reduction, HasFamilies)
+    keys_may_grow = isinstance(reduction, HasWholeKernel)
     try:
         if options.scratch is not None:  # its folder may be gone
             check_options(options, request.out)
-        described = _described_arrays(arguments, request.layout, has_families)
+        described = _described_arrays(arguments, request.layout, keys_may_grow)
     except ArgumentError:  # the checks raise it again, after those that come first
         return None
     if described is None:
         return None
-    arrays, array_keys, rows, keys = described
-    outs = ((), ()) if request.out is None else _out_keys(request.out, arrays)
+    arrays, array_keys = described
+    outs = () if request.out is None else out_keys(request.out, arrays)
     if outs is None:
         return None
-    out_keys, out_shapes = outs
 
     has_points = request.score is not None and "q" in arrays and "k" in arrays
-    shared = (
+    loop = (
         reduction.without_offset(),
         settings,
         setting_types,
@@ -165,14 +158,10 @@ def describe_call(request: Request) -> CallDescription | None:
         os.environ.get(THREADS_VARIABLE),
         sys.modules.get("cupy"),  # once it is imported, "auto" may choose another device
         array_keys,
-        rows.bit_length(),
-        keys.bit_length(),
-        out_keys,
+        outs,
         type(request.out),
     )
-    family = shared if has_families and type(arrays.get("q")) is np.ndarray else None
-    loop = shared, rows, 0 if isinstance(reduction, HasWholeKernel) else keys, out_shapes
-    return CallDescription(request, arrays, family, loop, rows, keys, has_mask_object)
+    return CallDescription(request, arrays, loop, has_mask_object)
 
 
 def _arrays_of_mask(mask: Mask) -> dict[str, Any] | None:
@@ -186,17 +175,15 @@ def _arrays_of_mask(mask: Mask) -> dict[str, Any] | None:
 
 
 def _described_arrays(
-    arguments: Mapping[str, Argument], layout: str | None, has_families: bool
-) -> tuple[dict[str, Any], tuple[Hashable, ...], int, int] | None:
-    """Return the ``arguments`` as NumPy or CuPy arrays, their keys, and the numbers of queries and keys.
+    arguments: Mapping[str, Argument], layout: str | None, keys_may_grow: bool
+) -> tuple[dict[str, Any], tuple[Hashable, ...]] | None:
+    """Return the ``arguments`` as NumPy or CuPy arrays, and their keys; None if a key would not be enough.
 
-    The result is None if a key would not be enough. Such arrays have no labels, so those of a mask or score cannot
-    affect the call. In a family, an axis with all queries or all keys has None as its length.
+    Such arrays have no labels, so those of a mask or score cannot affect the call.
     """
-    token_axis = -3 if layout in _TOKEN_MAJOR_LAYOUTS else -2
     arrays = {}
     array_keys = []
-    rows = keys = 0
+    keys = 0
     for name, argument in arguments.items():
         array = given = argument.given
         if type(given) is not np.ndarray:
@@ -204,7 +191,7 @@ def _described_arrays(
                 return None
             array = as_array(given, argument.role)
         shape = array.shape
-        if not shape or (argument.layout is not None and (has_families or argument.positions)):
+        if not shape or argument.positions or (keys_may_grow and argument.layout is not None):
             return None
         gpu = None
         if type(array) is not np.ndarray:
@@ -212,29 +199,19 @@ def _described_arrays(
         elif not array.flags.aligned or (array.base is not None and base_memmap(array) is not None):
             return None
 
-        lengths: Hashable
-        if not has_families:
-            lengths = shape, array.strides, argument.layout
-        elif name in _VECTORS:
-            axis = max(token_axis, -len(shape))
-            tokens = shape[axis]
-            if name == "q":
-                rows = tokens
-            elif name == "k":
-                keys = tokens
-            elif tokens != keys:
-                return None
-            lengths = shape[:axis], shape[axis:][1:], array.strides[-1]
-        else:  # a mask or bias
-            tokens = shape[-2] if len(shape) > 1 else -1
-            pairs = None if tokens == rows else tokens, None if shape[-1] == keys else shape[-1]
-            lengths = shape[:-2], pairs, array.strides[-1]
+        lengths: Hashable = shape, array.strides, argument.layout
+        if keys_may_grow and name in _KEY_AXES:
+            is_token_major = name in ("k", "v") and layout in TOKEN_MAJOR_LAYOUTS
+            axis = max(0, len(shape) + _KEY_AXES[name] - is_token_major)
+            keys = keys or shape[axis]
+            other_length = None if shape[axis] == keys else shape[axis]  # it must be 1, however many keys there are
+            lengths = shape[:axis], keys.bit_length(), other_length, shape[axis + 1 :], array.strides[-1]
         arrays[name] = array
         array_keys.append((name, type(given), lengths, array.dtype, gpu))
-    return arrays, tuple(array_keys), rows, keys
+    return arrays, tuple(array_keys)
 
 
-def _out_keys(out: Any, inputs: dict[str, Any]) -> tuple[tuple[Hashable, ...], tuple[Hashable, ...]] | None:
+def out_keys(out: Any, inputs: dict[str, Any]) -> tuple[tuple[Hashable, ...], tuple[Hashable, ...]] | None:
     """Return the key of each array of ``out``, and its shape and strides, which a family checks itself.
 
     The result is None if ``out`` is anything else, or may overlap an input or itself.

@@ -23,7 +23,6 @@ from ...scoring.masking.hidden_queries import query_lengths
 from ...scoring.masking.intervals import Full
 from ...scoring.scores.score import Distance
 from ...storage import Layout, Output, copy_elements, like
-from ...storage.arguments.result_arrays import empty_for
 from ...storage.base.halves import load_conversions
 from ...storage.base.layout import LOGICAL_AXES
 from ...storage.sources.inputs import PAIRS, Inputs
@@ -36,20 +35,23 @@ from ..request import Pass, Request, Scoring
 from ..scores import has_large_bias
 from ..whole_call import InputKey, WholeCall, copied_to, plan_whole
 from .call_key import CallDescription
-from .inputs import CachedInput, has_wide_integers, needs_other_plan
+from .inputs import CachedInput, has_wide_integers, needs_other_plan, reads_magnitudes
+from .member import Member
 
 # With twice as many keys, a call of this size on the CPU still has the same device and plan.
 MAX_PAIRS = 1 << 22
 MAX_FLOPS = MIN_GPU_FLOPS // 2
+_HALF = np.dtype(np.float16)
 
 # Returns an array with the axes (batch, heads, tokens, dim).
 type View = Callable[[np.ndarray], np.ndarray]
 
 
-def _view_for(layout: Layout) -> View:
-    """Return ``layout.logical``, or a faster function if the axes are in order."""
-    is_in_order = layout.name == "".join(axis for axis in LOGICAL_AXES if axis in layout.name)
-    if layout.name == LOGICAL_AXES or not is_in_order:
+def _view_for(layout: Layout) -> View | None:
+    """Return ``layout.logical``, or a faster function; None if the array has these axes already."""
+    if layout.name == LOGICAL_AXES:
+        return None
+    if layout.name != "".join(axis for axis in LOGICAL_AXES if axis in layout.name):
         return layout.logical
     return itemgetter(tuple(slice(None) if axis in layout.name else None for axis in LOGICAL_AXES))
 
@@ -61,7 +63,7 @@ class _Result(NamedTuple):
     before: tuple[int, ...]
     after: tuple[int, ...]
     dtype: np.dtype
-    view: View
+    view: View | None
     is_rounded: bool
 
     @classmethod
@@ -77,96 +79,95 @@ class Family:
     """All that the members of a family share. It refers to no array, mask object or bias of a caller."""
 
     kernel: FamilyKernel
-    # That of a member without a mask object and without a bias by distance.
+    # These two have neither the mask object nor the bias by distance of a member, and the request has no arrays.
+    request: Request
     attention: Attention
+    has_mask_object: bool
+    has_distance_bias: bool
     batch: int
     heads: int
     inputs: tuple[CachedInput, ...]
-    # By the name of the input: kernels read these in place, and the others as copies.
-    views: dict[str, View]
+    # Kernels read the ``copied`` inputs as copies, and all others in place. Some need ``views`` with four axes.
+    views: tuple[tuple[str, View], ...]
     copied: tuple[CachedInput, ...]
-    has_wide_integers: bool
+    reads_points: bool
     results: tuple[_Result, ...]
     compute_dtype: np.dtype
     hidden: HiddenQueries | None
+    # For each result that is no NumPy array, the argument whose library it gets.
     library_of_result: dict[str, str]
 
-    def attention_of(self, request: Request, description: CallDescription) -> Attention | None:
+    def attention_of(self, member: Member) -> Attention | None:
         """Return the attention of a member; None if its mask or its bias by distance needs the ordinary checks."""
         mask = self.attention.mask
         score = self.attention.score
-        if description.has_mask_object:
-            mask = request.mask
-            lengths = self.batch, self.heads, description.rows, description.keys
-            if request.causal or isinstance(mask, Condition) or not _fits(mask, lengths):
+        if self.has_mask_object:
+            mask = member.given["mask"]
+            lengths = self.batch, self.heads, member.rows, member.keys
+            if not (_fits(mask, lengths) and self.kernel.takes_mask(mask, lengths)):
                 return None
-            if not self.kernel.takes_mask(mask, lengths) or (type(score) is Distance and query_lengths(mask)):
+            if type(score) is Distance and query_lengths(mask):
                 return None
-        bias = request.distance_bias
+        if not self.has_distance_bias:
+            return Attention(mask, score)
+        bias = member.given["bias"]
         attention = Attention(mask, score, bias)
-        if bias is None:
-            return attention
-        is_plain = bias.heads in (1, self.heads) and not has_large_bias(request.reduction, attention, None)
+        is_plain = bias.heads in (1, self.heads) and not has_large_bias(self.request.reduction, attention, None)
         return attention if is_plain else None
 
-    def run(self, request: Request, description: CallDescription) -> dict[str, Any] | None:
+    def run(self, member: Member) -> dict[str, Any] | None:
         """Return the results of a member by name; None if it needs the ordinary checks."""
-        attention: Attention | None = self.attention
-        if description.has_mask_object or request.distance_bias is not None:
-            attention = self.attention_of(request, description)
+        attention = self.attention_of(member) if self.has_mask_object or self.has_distance_bias else self.attention
         if attention is None:
             return None
-        arrays = description.arrays
-        inputs = {}
-        for name, view in self.views.items():
+        arrays = member.arrays
+        inputs = arrays.copy()
+        for name, view in self.views:
             inputs[name] = view(arrays[name])
         try:
-            if self.copied and not self._add_copies(inputs, request, attention, arrays):
+            if self.copied and not self._add_copies(inputs, attention):
                 return None
-            is_in_doubt = self.has_wide_integers or not self.kernel.has_moderate_points(attention, inputs)
-            if is_in_doubt and needs_other_plan(request, attention.score, self.inputs, arrays):
+            is_in_doubt = self.reads_points and not self.kernel.has_moderate_points(attention, inputs)
+            if is_in_doubt and needs_other_plan(self.request, attention.score, self.inputs, arrays):
                 return None
-            results = self._launch(request, attention, inputs, description.rows)
+            results = self._launch(member, attention, inputs)
         except (KernelError, MemoryError):  # the executor can work around both
             return None
-        if request.scoring_note is not None:
-            request.scoring_note.append(Scoring(attention, "bias" in arrays, arrays["k"].size))
+        if self.request.scoring_note is not None:
+            member.scoring = Scoring(attention, "bias" in arrays, arrays["k"].size)
         return results
 
-    def _add_copies(
-        self, inputs: dict[str, np.ndarray], request: Request, attention: Attention, arrays: Mapping[str, np.ndarray]
-    ) -> bool:
-        """Add the converted inputs. Return False if the bias needs float64."""
+    def _add_copies(self, inputs: dict[str, np.ndarray], attention: Attention) -> bool:
+        """Replace the ``copied`` inputs. Return False if the bias needs float64."""
         load_conversions()  # the compiled loops that widen 16-bit floats
         for described in self.copied:
             name = described.name
-            array = arrays[name]
-            if array.dtype == np.float16 == described.dtype:  # the commonest copy needs no source
+            array = inputs[name]
+            if array.dtype == _HALF == described.dtype:  # the commonest copy needs no source
                 stored = described.layout.logical(array)
                 inputs[name] = np.empty(stored.shape, self.compute_dtype)
                 copy_elements(inputs[name], stored)
                 continue
-            source = described.source(arrays)
-            if name == "bias" and has_large_bias(request.reduction, attention, source):
+            source = described.source(inputs)
+            if name == "bias" and has_large_bias(self.request.reduction, attention, source):
                 return False
             inputs[name] = copied_to(np.empty(array.size, self.compute_dtype), source)
         return True
 
-    def _launch(
-        self, request: Request, attention: Attention, inputs: dict[str, np.ndarray], rows: int
-    ) -> dict[str, Any] | None:
-        model = request.arguments["q"].given
-        targets = None if request.out is None else iter(given_arrays(request.out))
+    def _launch(self, member: Member, attention: Attention, inputs: dict[str, np.ndarray]) -> dict[str, Any] | None:
+        out = member.given.get("out")
+        targets = None if out is None else iter(given_arrays(out))
         results = {}
         outputs = {}
         rounded = []
         for name, before, after, dtype, view, is_rounded in self.results:
-            shape = (*before, rows, *after)
-            array = empty_for(model, shape, dtype) if targets is None else next(targets)
-            if array.shape != shape:
+            shape = (*before, member.rows, *after)
+            if targets is None:
+                array = np.empty(shape, dtype)
+            elif (array := next(targets)).shape != shape:
                 return None
             results[name] = array
-            outputs[name] = output = view(array)
+            outputs[name] = output = array if view is None else view(array)
             if is_rounded:
                 outputs[name] = np.empty(output.shape, self.compute_dtype)
                 rounded.append((output, outputs[name]))
@@ -177,7 +178,7 @@ class Family:
         for output, computed in rounded:
             Context().run(copy_elements, output, computed)  # as in the engine, without the caller's np.errstate
         for name, argument in self.library_of_result.items():
-            results[name] = like(results[name], request.arguments[argument].given)
+            results[name] = like(results[name], member.given[argument])
         return results
 
 
@@ -190,22 +191,17 @@ def _fits(mask: Mask, lengths: tuple[int, ...]) -> bool:
 
 
 def family_of(
-    description: CallDescription, checked: Pass, call: WholeCall, inputs: Mapping[InputKey, CachedInput]
+    member: Member, description: CallDescription, checked: Pass, call: WholeCall, inputs: Mapping[InputKey, CachedInput]
 ) -> Family | None:
     """Return the family of a pass that has run as ``call``; None if its members may need different checks or plans."""
-    request = checked.request
-    arrays = description.arrays
-    if call.gpu is not None or isinstance(description.request.mask, Condition):
-        return None
-    if any(is_column(array) for name, array in arrays.items() if name in PAIRS):
-        return None  # it may be refused once there are as many keys as queries
-    if not all(out.flags.aligned and out.strides[-1:] == (out.itemsize,) for out in given_arrays(request.out)):
+    request = description.request
+    if not isinstance(request.reduction, HasFamilies) or call.gpu is not None or not _is_typical(member, description):
         return None
     if any(each.head_repeats > 1 for each in inputs.values()):
         return None
 
-    largest = _largest_member(description, checked, inputs)
-    reduction = cast("HasFamilies", request.reduction)
+    largest = _largest_member(member, description, checked, inputs)
+    reduction = cast("HasFamilies", checked.request.reduction)
     pairs, pair_flops = reduction.max_work(largest.inputs, largest.attention)
     if pairs > MAX_PAIRS or pairs * pair_flops > MAX_FLOPS or is_large(largest):
         return None
@@ -218,26 +214,50 @@ def family_of(
         return None
 
     batch, heads, _, _ = checked.rows.shape
+    views = {key.name: _view_for(each.layout) for key, each in inputs.items() if not key.is_copy}
+    libraries = call.library_of_result.items()
     return Family(
         kernel=kernel,
+        request=Request(
+            reduction=request.reduction,
+            mask=Full() if request.has_mask_or_bias else None,
+            scoring_note=None if request.scoring_note is None else [],
+        ),
         attention=Attention(largest.attention.mask, largest.attention.score),
+        has_mask_object=description.has_mask_object,
+        has_distance_bias=request.distance_bias is not None,
         batch=batch,
         heads=heads,
         inputs=tuple(inputs.values()),
-        views={key.name: _view_for(each.layout) for key, each in inputs.items() if not key.is_copy},
+        views=tuple((name, view) for name, view in views.items() if view is not None),
         copied=tuple(each for key, each in inputs.items() if key.is_copy),
-        has_wide_integers=has_wide_integers(request, arrays),
+        reads_points=reads_magnitudes(request.reduction),
         results=tuple(_Result.of(output, call.compute_dtype) for output in checked.outputs),
         compute_dtype=call.compute_dtype,
         hidden=step.hidden,
-        library_of_result=call.library_of_result,
+        library_of_result={name: model for name, model in libraries if type(member.given[model]) is not np.ndarray},
     )
 
 
-def _largest_member(description: CallDescription, checked: Pass, inputs: Mapping[InputKey, CachedInput]) -> Pass:
+def _is_typical(member: Member, description: CallDescription) -> bool:
+    """Whether the checks have taken the arguments as they are, and would take those of all other members."""
+    request = description.request
+    arrays = member.arrays
+    if request.batch_axes or arrays.keys() != description.arrays.keys() or has_wide_integers(request, arrays):
+        return False
+    if description.has_mask_object and (request.causal or isinstance(request.mask, Condition)):
+        return False
+    if any(is_column(array) for name, array in arrays.items() if name in PAIRS):
+        return False  # it may be refused once there are as many keys as queries
+    return all(out.flags.aligned and out.strides[-1:] == (out.itemsize,) for out in given_arrays(request.out))
+
+
+def _largest_member(
+    member: Member, description: CallDescription, checked: Pass, inputs: Mapping[InputKey, CachedInput]
+) -> Pass:
     """Return the pass with the most rows and keys of its magnitudes, and without any mask object. Its arrays are 0."""
-    rows = (1 << description.rows.bit_length()) - 1
-    keys = (1 << description.keys.bit_length()) - 1
+    rows = (1 << member.rows.bit_length()) - 1
+    keys = (1 << member.keys.bit_length()) - 1
     arrays = {}
     for key, described in inputs.items():
         given = description.arrays[key.name]

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from ...planner.protocols import Scored
+from ...planner.reduction import Reduction
 from ...scoring.scores.score import Score
 from ...storage import DeviceSource, HostSource, Layout, TokenSource, converted, unconverted
 from ...storage.sources.centred import is_wide_integer
@@ -60,6 +61,11 @@ def _view_of(array: Any) -> tuple[object, ...]:
     return address_of(array), array.shape, array.strides
 
 
+def reads_magnitudes(reduction: Reduction) -> bool:
+    """Whether the elements of q and k can make ``reduction`` compute in float64."""
+    return type(Scored.of(reduction)).needs_float64 is not Scored.needs_float64
+
+
 def has_wide_integers(request: Request, arrays: Mapping[str, Any]) -> bool:
     """Whether a score of distances may get integers that float64 cannot hold."""
     return request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values())
@@ -67,11 +73,10 @@ def has_wide_integers(request: Request, arrays: Mapping[str, Any]) -> bool:
 
 def needs_other_plan(request: Request, score: Score, inputs: Iterable[CachedInput], arrays: Mapping[str, Any]) -> bool:
     """Whether the elements of q and k need float64, or are integers that even float64 would round."""
-    scored = Scored.of(request.reduction)
     may_round = has_wide_integers(request, arrays)
-    if type(scored).needs_float64 is Scored.needs_float64 and not may_round:
+    if not (may_round or reads_magnitudes(request.reduction)):
         return False
     points = {each.name: each.source(arrays) for each in inputs if each.name in ("q", "k")}
     if may_round and has_large_integers(score, points):
         return True
-    return scored.needs_float64(Inputs(**points), score, is_masked=request.has_mask_or_bias)
+    return Scored.of(request.reduction).needs_float64(Inputs(**points), score, is_masked=request.has_mask_or_bias)

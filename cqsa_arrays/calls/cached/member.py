@@ -1,0 +1,141 @@
+"""The key of a family, made from the arguments as the caller has passed them. Even a ``Request`` would be too slow.
+
+Every argument is in the key, so a new one is covered without a change to this file. This checks nothing: a family
+exists only after a call with its key has passed all checks, and ``call_key`` has found that it can be cached.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+
+from ...scoring.masking.base import Mask
+from ...scoring.scores.bias import DistanceBias
+from ...storage import as_array
+from ...storage.kinds.memory import is_plain
+from ...storage.libraries.dlpack import torch_of
+from ...storage.libraries.host import base_memmap
+from ...system.errors import ArgumentError
+from ...system.limits import THREADS_VARIABLE, processors
+from ..options import Options
+from ..request import Scoring
+from .call_key import TOKEN_MAJOR_LAYOUTS, VALUE_TYPES, out_keys
+
+# The kinds of arguments. Masks and biases by distance are objects, which count only by their class.
+_ARRAY, _TENSOR, _VALUE, _OBJECT, _OPTIONS, _OTHER = range(6)
+
+
+@dataclass(slots=True)
+class Member:
+    """A call on the host: the ``key`` of its family, and all in which it may differ from other members."""
+
+    key: Hashable
+    given: Mapping[str, Any]
+    # As NumPy arrays, by the names of their inputs.
+    arrays: dict[str, np.ndarray]
+    rows: int
+    keys: int
+    # A family sets it, if the result records how the call has scored its pairs.
+    scoring: Scoring | None = None
+
+
+@lru_cache
+def _kind_of(cls: type) -> int:
+    if cls is np.ndarray:
+        return _ARRAY
+    if cls in VALUE_TYPES:
+        return _VALUE
+    if issubclass(cls, (Mask, DistanceBias)):
+        return _OBJECT
+    if cls is Options:
+        return _OPTIONS
+    return _TENSOR if torch_of(cls) else _OTHER
+
+
+def describe_member(
+    operation: Hashable, names: Sequence[str], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Member | None:
+    """Describe the call of an operation whose parameters have these ``names``; None if no family can have it.
+
+    The key has the magnitudes of the numbers of queries and keys. An axis with all of them has None as its length.
+    """
+    given = dict(zip(names, args), **kwargs)  # noqa: B905, the keyword would slow it down
+    layout = given.get("layout")
+    token_axis = -3 if type(layout) is str and layout in TOKEN_MAJOR_LAYOUTS else -2
+    key = [operation, len(args), len(kwargs)]
+    arrays = {}
+    rows = keys = 0
+    for name, value in given.items():
+        cls = type(value)
+        kind = _ARRAY if cls is np.ndarray else _kind_of(cls)
+        key += name, cls  # 1, 1.0 and True are equal, but not all are valid
+        if name == "out":
+            continue
+        if kind == _VALUE:
+            key.append(value)
+            continue
+        if kind == _OBJECT:
+            continue
+        if kind == _OPTIONS:
+            key.append(_settings(value))
+            if key[-1] is None:
+                return None
+            continue
+        if kind != _ARRAY:
+            value = _host_array(value) if kind == _TENSOR else None
+            if value is None:
+                return None
+
+        shape = value.shape
+        if not (shape and value.flags.aligned) or (value.base is not None and base_memmap(value) is not None):
+            return None
+        key += value.dtype, value.strides[-1]
+        if name == "mask" or name == "bias":
+            if not (rows and keys):  # it comes before q or k
+                return None
+            tokens = shape[-2] if len(shape) > 1 else -1
+            key += shape[:-2], None if tokens == rows else tokens, None if shape[-1] == keys else shape[-1]
+            arrays["mask1" if name == "mask" else name] = value
+            continue
+        axis = token_axis if len(shape) > 2 else -len(shape)
+        key += shape[:axis], shape[axis:][1:]
+        arrays[name] = value
+        if name == "q":
+            rows = shape[axis]
+        elif name == "k":
+            keys = shape[axis]
+        elif name != "v" or shape[axis] != keys:
+            return None
+
+    out = given.get("out")
+    if out is not None:
+        outs = out_keys(out, arrays)
+        if outs is None:
+            return None
+        key.append(outs[0])
+    # Once CuPy is imported, "auto" may choose another device.
+    key += rows.bit_length(), keys.bit_length(), processors(), os.environ.get(THREADS_VARIABLE), "cupy" in sys.modules
+    return Member(tuple(key), given, arrays, rows, keys)
+
+
+def _host_array(tensor: Any) -> np.ndarray | None:
+    if not (tensor.is_cpu and is_plain(tensor)):
+        return None
+    try:
+        array: np.ndarray = as_array(tensor, "array")
+    except ArgumentError:  # the checks raise it again, with the name of the argument
+        return None
+    return array
+
+
+def _settings(options: Options) -> Hashable | None:
+    """Return the key of ``options``; None if a value could change, or if each call must look for a folder."""
+    values = tuple(vars(options).values())
+    types = tuple(map(type, values))
+    return (values, types) if options.scratch is None and VALUE_TYPES.issuperset(types) else None
