@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import ctypes
 from typing import Any
 
 import numpy as np
 
+# The address of the elements follows the header of the object. Every extension that is compiled for NumPy relies on it.
+DATA_OFFSET = object.__basicsize__
+word_at = ctypes.c_size_t.from_address
+_PROBE = np.zeros(2)[1:]
+HAS_DATA_OFFSET = word_at(id(_PROBE) + DATA_OFFSET).value == _PROBE.ctypes.data
+
 
 def address_of(array: Any) -> int:
     """Return the address of the first element of a NumPy or CuPy array."""
-    return array.ctypes.data if type(array) is np.ndarray else array.data.ptr
+    if not isinstance(array, np.ndarray):
+        return array.data.ptr
+    return word_at(id(array) + DATA_OFFSET).value if HAS_DATA_OFFSET else array.ctypes.data  # that takes microseconds
 
 
 def address_range(array: Any) -> range:

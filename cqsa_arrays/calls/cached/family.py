@@ -127,7 +127,7 @@ class Family:
         try:
             if self.copied and not self._add_copies(inputs, attention):
                 return None
-            is_in_doubt = self.reads_points and not self.kernel.has_moderate_points(attention, inputs)
+            is_in_doubt = self.reads_points and not self.kernel.has_moderate_points(inputs)
             if is_in_doubt and needs_other_plan(self.request, attention.score, self.inputs, arrays):
                 return None
             results = self._launch(member, attention, inputs)
@@ -184,10 +184,14 @@ class Family:
 
 def _fits(mask: Mask, lengths: tuple[int, ...]) -> bool:
     """Whether ``mask`` was made for (batch, heads, queries, keys)."""
-    for allowed, length in zip(mask.sizes, lengths, strict=True):  # noqa: SIM110, a generator takes twice as long
-        if not allowed.start <= length < allowed.stop:
-            return False
-    return True
+    batches, heads, queries, keys = mask.sizes
+    batch, head_count, rows, key_count = lengths
+    return (
+        batches.start <= batch < batches.stop
+        and heads.start <= head_count < heads.stop
+        and queries.start <= rows < queries.stop
+        and keys.start <= key_count < keys.stop
+    )
 
 
 def family_of(

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from ...planner import MASKS
 from ...scoring.masking.base import Mask
 from ...scoring.scores.bias import DistanceBias
 from ...storage import as_array
@@ -27,8 +28,11 @@ from ..options import Options
 from ..request import Scoring
 from .call_key import TOKEN_MAJOR_LAYOUTS, VALUE_TYPES, out_keys
 
-# The kinds of arguments. Masks and biases by distance are objects, which count only by their class.
-_ARRAY, _TENSOR, _VALUE, _OBJECT, _OPTIONS, _OTHER = range(6)
+# The kinds of arguments besides NumPy's arrays.
+# Masks and biases by distance are objects, which count only by their class.
+_TENSOR, _VALUE, _OBJECT, _OPTIONS, _OTHER = range(5)
+_VECTORS = frozenset("qkv")
+_INPUT_OF_PAIRS = {"mask": MASKS[0], "bias": "bias"}
 
 
 @dataclass(slots=True)
@@ -47,8 +51,6 @@ class Member:
 
 @lru_cache
 def _kind_of(cls: type) -> int:
-    if cls is np.ndarray:
-        return _ARRAY
     if cls in VALUE_TYPES:
         return _VALUE
     if issubclass(cls, (Mask, DistanceBias)):
@@ -66,28 +68,26 @@ def describe_member(
     The key has the magnitudes of the numbers of queries and keys. An axis with all of them has None as its length.
     """
     given = dict(zip(names, args), **kwargs)  # noqa: B905, the keyword would slow it down
-    layout = given.get("layout")
-    token_axis = -3 if type(layout) is str and layout in TOKEN_MAJOR_LAYOUTS else -2
-    key = [operation, len(args), len(kwargs)]
+    inner_axes = 3 if "layout" in given and _is_token_major(given["layout"]) else 2
+    key: list[Hashable] = [operation, len(args), len(kwargs)]
     arrays = {}
     rows = keys = 0
     for name, value in given.items():
         cls = type(value)
-        kind = _ARRAY if cls is np.ndarray else _kind_of(cls)
-        key += name, cls  # 1, 1.0 and True are equal, but not all are valid
         if name == "out":
+            key.append((name, cls))
             continue
-        if kind == _VALUE:
-            key.append(value)
-            continue
-        if kind == _OBJECT:
-            continue
-        if kind == _OPTIONS:
-            key.append(_settings(value))
-            if key[-1] is None:
-                return None
-            continue
-        if kind != _ARRAY:
+        if cls is not np.ndarray:
+            kind = _kind_of(cls)
+            if kind == _VALUE:
+                key.append((name, cls, value))  # 1, 1.0 and True are equal, but not all are valid
+                continue
+            if kind == _OBJECT:
+                key.append((name, cls))
+                continue
+            if kind == _OPTIONS and (settings := _settings(value)):
+                key.append((name, settings))
+                continue
             value = _host_array(value) if kind == _TENSOR else None
             if value is None:
                 return None
@@ -95,33 +95,38 @@ def describe_member(
         shape = value.shape
         if not (shape and value.flags.aligned) or (value.base is not None and base_memmap(value) is not None):
             return None
-        key += value.dtype, value.strides[-1]
-        if name == "mask" or name == "bias":
-            if not (rows and keys):  # it comes before q or k
+        if name in _VECTORS:
+            axis = len(shape) - inner_axes if len(shape) > 2 else 0
+            if name == "q":
+                rows = shape[axis]
+            elif name == "k":
+                keys = shape[axis]
+            elif shape[axis] != keys:
                 return None
+            key.append((name, cls, value.dtype, value.strides[-1], shape[:axis], shape[axis + 1 :]))
+            arrays[name] = value
+        elif name in _INPUT_OF_PAIRS and rows and keys:
             tokens = shape[-2] if len(shape) > 1 else -1
-            key += shape[:-2], None if tokens == rows else tokens, None if shape[-1] == keys else shape[-1]
-            arrays["mask1" if name == "mask" else name] = value
-            continue
-        axis = token_axis if len(shape) > 2 else -len(shape)
-        key += shape[:axis], shape[axis:][1:]
-        arrays[name] = value
-        if name == "q":
-            rows = shape[axis]
-        elif name == "k":
-            keys = shape[axis]
-        elif name != "v" or shape[axis] != keys:
+            pairs = None if tokens == rows else tokens, None if shape[-1] == keys else shape[-1]
+            key.append((name, cls, value.dtype, value.strides[-1], shape[:-2], pairs))
+            arrays[_INPUT_OF_PAIRS[name]] = value
+        else:
             return None
 
-    out = given.get("out")
-    if out is not None:
-        outs = out_keys(out, arrays)
+    if "out" in given and given["out"] is not None:
+        outs = out_keys(given["out"], arrays)
         if outs is None:
             return None
         key.append(outs[0])
+    limit = os.environ.get(THREADS_VARIABLE)
+    threads = 1 if limit == "1" else processors()  # a system call, which cannot lower that limit
     # Once CuPy is imported, "auto" may choose another device.
-    key += rows.bit_length(), keys.bit_length(), processors(), os.environ.get(THREADS_VARIABLE), "cupy" in sys.modules
+    key.append((rows.bit_length(), keys.bit_length(), limit, threads, "cupy" in sys.modules))
     return Member(tuple(key), given, arrays, rows, keys)
+
+
+def _is_token_major(layout: object) -> bool:
+    return type(layout) is str and layout in TOKEN_MAJOR_LAYOUTS
 
 
 def _host_array(tensor: Any) -> np.ndarray | None:

@@ -27,7 +27,7 @@ class AttentionFamily:
         # By all that ``launch_choices`` and ``Form`` read, and that differs between members.
         self._launches: dict[tuple[int, bool, bool], PreparedLaunch] = {}
 
-    def has_moderate_points(self, attention: Attention, inputs: Mapping[str, np.ndarray]) -> bool:
+    def has_moderate_points(self, inputs: Mapping[str, np.ndarray]) -> bool:
         return True
 
     def run(self, attention: Attention, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> bool:

@@ -16,7 +16,7 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.entry_bands import EntryBands
 from ...scoring.masking.intervals import Causal, Full, Pieces, Window
 from .cpu import NO_ORDER, SearchLaunch, by_products, factors_of, load_kernel
-from .magnitudes import has_moderate_elements
+from .magnitudes import ModerateRange
 from .sizes import SearchScratch
 
 # These have one table of one layer for all heads.
@@ -35,13 +35,16 @@ class TopKFamily:
         self._scratch = SearchScratch(problem, plan.chosen.residency, count)
         self._code = load_kernel(problem, self._scratch)
         self._factors = factors_of(problem)
+        self._moderate = ModerateRange.of(
+            problem.attention.score, problem.compute_dtype, problem.key_tokens, problem.head_dim
+        )
         self._launches: dict[int, SearchLaunch] = {}
 
     def takes_mask(self, mask: Mask, lengths: tuple[int, ...]) -> bool:
         return type(mask) in _PLAIN_MASKS
 
-    def has_moderate_points(self, attention: Attention, inputs: Mapping[str, np.ndarray]) -> bool:
-        return has_moderate_elements(inputs["q"], inputs["k"], attention.score)
+    def has_moderate_points(self, inputs: Mapping[str, np.ndarray]) -> bool:
+        return self._moderate.holds(inputs["q"], inputs["k"])
 
     def run(self, attention: Attention, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> bool:
         q = inputs["q"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import lru_cache
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -19,7 +19,7 @@ from ...system.errors import ArgumentError
 # Limits of the sample of each input. Its memory is freed before the job takes its own.
 MAX_BLOCKS = 16
 MAX_ELEMENTS = 1 << 14
-# Up to this size, a look at all elements of an input is quicker than its sample.
+# Up to this size, a look at all elements of q and k is quicker than their sample.
 MAX_SCANNED_ELEMENTS = 1 << 16
 # The best scores may lie this many bits below a typical term, because terms cancel or points are close.
 SMALL_SCORE_BITS = 12
@@ -54,36 +54,38 @@ def needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
     return bool(exceeds_float32.any())
 
 
-def has_moderate_elements(q: np.ndarray, k: np.ndarray, score: Score) -> bool:
-    """Whether no sample of these small arrays can have scores beyond their own type. This is quicker than a sample."""
-    if max(q.size, k.size) > MAX_SCANNED_ELEMENTS:
-        return False
-    least_q, most_q = _exponent_range(q)
-    least_k, most_k = _exponent_range(k)
-    limits = _SINGLE if q.itemsize == 4 else _DOUBLE
-    if isinstance(score, DotProduct):
-        scale = math.log2(abs(score.scale) or 1.0)
-        lowest = least_q + least_k + min(0.0, scale)
-        highest = most_q + most_k + max(0.0, scale)
-    else:  # two coordinates differ by their last bit at least, and a factor lies within 1 bit of 1 / bandwidth
-        bandwidth = cast(Distance, score).bandwidth
-        lowest = 2 * (min(least_q, least_k) - limits.nmant - 2 - math.log2(max(bandwidth)))
-        highest = 2 * (max(most_q, most_k) + 1 - math.log2(min(bandwidth)))
-    _, _, keys, dim = k.shape
-    fits_below = lowest - _small_score_bits(score, keys, dim) > limits.minexp + 1
-    return fits_below and highest + LARGE_TERM_BITS + math.log2(dim) < limits.maxexp - 1
+class ModerateRange(NamedTuple):
+    """If all elements of q and k are 0 or have magnitudes in this range, no sample has scores beyond their type."""
 
+    least: float
+    most: float
 
-def _exponent_range(array: np.ndarray) -> tuple[float, float]:
-    """Return log2 of the least and the largest magnitude, with 1 in place of 0. NaN gives an infinite range."""
-    sizes = np.abs(array)
-    least = sizes.item(sizes.argmin())  # in a fifth of the time of ``min``
-    if least == 0:
-        sizes[sizes == 0] = 1
-        least = sizes.item(sizes.argmin())
-    if math.isnan(least):
-        return -math.inf, math.inf
-    return math.log2(least), math.log2(sizes.item(sizes.argmax()))
+    @classmethod
+    def of(cls, score: Score, dtype: str, keys: int, dim: int) -> ModerateRange:
+        """Return the range for at most this many ``keys``, with a bit to spare at each end."""
+        limits = np.finfo(dtype)
+        lowest = limits.minexp + 1 + _small_score_bits(score, keys, dim)
+        highest = limits.maxexp - 1 - LARGE_TERM_BITS - math.log2(dim)
+        if isinstance(score, Distance):
+            # Two coordinates differ by their last bit at least, and a factor lies within 1 bit of 1 / bandwidth.
+            least = lowest / 2 + limits.nmant + 2 + math.log2(max(score.bandwidth))
+            most = highest / 2 - 1 + math.log2(min(score.bandwidth))
+        else:
+            scale = math.log2(abs(cast(DotProduct, score).scale) or 1.0)
+            least = (lowest - min(0.0, scale)) / 2
+            most = (highest - max(0.0, scale)) / 2
+        return cls(*(2.0 ** min(exponent, _DOUBLE.maxexp - 1) for exponent in (least, most)))
+
+    def holds(self, q: np.ndarray, k: np.ndarray) -> bool:
+        """Whether small arrays have only such elements. This is quicker than their sample."""
+        if q.size + k.size > MAX_SCANNED_ELEMENTS:
+            return False
+        sizes = np.concatenate((q, k), axis=None)
+        np.abs(sizes, sizes)
+        # These find NaN too, in a fifth of the time of ``min`` and ``max``.
+        if not sizes.item(sizes.argmax()) <= self.most:
+            return False
+        return bool(sizes.item(sizes.argmin()) >= self.least or not sizes[sizes < np.float64(self.least)].any())
 
 
 def _always_fits_float32(inputs: Inputs, score: Score) -> bool:

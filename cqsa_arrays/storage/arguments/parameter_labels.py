@@ -117,11 +117,14 @@ def keeps_all_labels[**P, T](**settings: Any) -> Callable[[Callable[P, T]], Call
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         with_recipe = keeps_labels(**settings)(function)
 
-        @keeps_files
         @wraps(function)
         def build(*args: P.args, **kwargs: P.kwargs) -> T:
             if _UNLABELLED.issuperset(map(type, (*args, *kwargs.values()))):
                 return function(*args, **kwargs)
+            return build_with_labels(*args, **kwargs)
+
+        @keeps_files
+        def build_with_labels(*args: P.args, **kwargs: P.kwargs) -> T:
             result = with_recipe(*args, **kwargs)
             in_files = {id(value) for value in (*args, *kwargs.values()) if is_stored(value)}
             if not in_files:

@@ -18,7 +18,7 @@ from ..metadata.advice import number_advice
 
 def as_whole(value: Any, argument: str, allowed: Range, remedy: str) -> int:
     """Return ``value`` as an int. Raises ArgumentError unless it is a whole number in ``allowed``."""
-    is_integer = isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64))
+    is_integer = type(value) is int or (isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64)))
     if is_integer and allowed.start <= int(value) < allowed.stop:
         return int(value)
     power = f"2**{(allowed.stop - 1).bit_length() - 1}"

@@ -8,16 +8,19 @@ from itertools import product
 
 import numpy as np
 
+from ...system.addresses import address_of
 from ...system.lazy_loading import once
 from ...system.limits import has_room_for_compiler
 
-MIN_ELEMENTS = 1 << 13
+MIN_ELEMENTS = 1 << 10
 """Smaller arrays are left to NumPy, which converts them in the time that a loop takes to start."""
 
 # NumPy converts this many elements in the time that it takes to import LLVM.
 IMPORTING_ELEMENTS = 1 << 25
 # One vector of the loops.
 _MIN_ROW_ELEMENTS = 8
+# Finding the rows of an array that is not contiguous takes longer than NumPy needs for fewer elements.
+_MIN_STRIDED_ELEMENTS = 1 << 13
 
 _requested_elements = 0
 
@@ -38,8 +41,8 @@ def convert(out: np.ndarray, block: np.ndarray) -> bool:
     if loop is None:
         return False
     if out.flags.c_contiguous and block.flags.c_contiguous:
-        return not loop(block.ctypes.data, out.ctypes.data, 1, out.size, 0, 0)
-    return _convert_strided(loop, out, block)
+        return not loop(address_of(block), address_of(out), 1, out.size, 0, 0)
+    return out.size >= _MIN_STRIDED_ELEMENTS and _convert_strided(loop, out, block)
 
 
 def _convert_strided(loop: Callable[..., int], out: np.ndarray, block: np.ndarray) -> bool:
@@ -50,7 +53,7 @@ def _convert_strided(loop: Callable[..., int], out: np.ndarray, block: np.ndarra
     if (block.strides[-1], out.strides[-1]) != (block.itemsize, out.itemsize):
         return False
     rows = max(outer)
-    if length < _MIN_ROW_ELEMENTS or rows * length < MIN_ELEMENTS // 4:
+    if length < _MIN_ROW_ELEMENTS or rows * length < _MIN_STRIDED_ELEMENTS // 4:
         return False
     # The compiled loop runs along the longest outer axis, and Python along the others.
     row_axis = outer.index(rows)
