@@ -44,6 +44,13 @@ def test_a_score_within_the_limit_of_earlier_releases_adds_no_name(keys, names):
     assert cqsa.verify("out.h5", rows=2).passed
 
 
+@pytest.fixture
+def long_pieces(monkeypatch):
+    """Tables are stored in attributes as long as those of release 0.12.0."""
+    monkeypatch.setattr("cqsa_arrays.storage.h5.create.TABLE_PIECE", 1 << 18)
+
+
+@pytest.mark.usefixtures("long_pieces")
 @pytest.mark.parametrize("as_dataset", [False, True])
 def test_a_copy_that_is_made_array_by_array_verifies(as_dataset):
     attend(LONGEST_TEXT + 1, "out.h5")
@@ -59,6 +66,7 @@ def test_a_copy_that_is_made_array_by_array_verifies(as_dataset):
     assert cqsa.verify("copy.h5", rows=2).passed
 
 
+@pytest.mark.usefixtures("long_pieces")
 def test_a_table_of_arrays_of_one_element_is_read():
     """Release 0.11.0 wrote this type."""
     attend(LONGEST_TEXT + 1, "out.h5")
@@ -69,11 +77,9 @@ def test_a_table_of_arrays_of_one_element_is_read():
 
 
 @pytest.mark.parametrize("engine", ["netcdf4", "h5netcdf"])
-def test_xarray_saves_the_tree_of_an_output_with_its_table(engine, monkeypatch):
+def test_xarray_saves_the_tree_of_an_output_with_its_table(engine):
     xarray = pytest.importorskip("xarray")
     pytest.importorskip(engine.replace("netcdf4", "netCDF4"))
-    for module in ("h5.create", "lookup.output_tables"):
-        monkeypatch.setattr(f"cqsa_arrays.storage.{module}.TABLE_PIECE", LONGEST_TEXT // 4)
     attend(LONGEST_TEXT + 1, "out.h5")
     assert cqsa.verify("out.h5", rows=2).passed
     keywords = {"phony_dims": "sort"} if engine == "h5netcdf" else {}

@@ -12,8 +12,8 @@ JOB_SUFFIX = ".job"
 PASSES_SUFFIX = ".passes"
 # The group of an output that holds the long tables of its mask and score. Lists of a file's arrays leave it out.
 TABLES = "cqsa_tables"
-# The most numbers in one attribute of that group. HDF5 copies an attribute whole.
-TABLE_PIECE = 1 << 18
+# The most numbers in one attribute of that group. HDF5 copies an attribute whole, several times.
+TABLE_PIECE = 1 << 14
 # The limit of most file systems for the name of a folder, which a Zarr array is. That of netCDF is 256.
 MAX_NAME_BYTES = 255
 # Programs take arrays of these names for the inputs or the results of attention.

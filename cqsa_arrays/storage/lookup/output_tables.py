@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from itertools import takewhile
+from collections.abc import Iterator, Mapping
 
 import numpy as np
 
 from ...system.binary_tables import BinaryTable
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from .. import flat, h5
-from ..base.output_names import TABLE_PIECE, TABLES, table_name
+from ..base.output_names import TABLES, table_name
 from ..zarr import store as zarr_store
 from .inspection import Locking, opened
 
@@ -46,9 +46,7 @@ def _stored_numbers(path: str, locking: Locking, table: BinaryTable) -> np.ndarr
     with opened(path, locking) as file:
         is_linked = hasattr(file.get(TABLES, getlink=True), "path")  # a link may lead to another file
         if not is_linked and TABLES in file and f"{table.name}_0" in file[TABLES].attrs:
-            attributes = file[TABLES].attrs
-            pieces = (f"{table.name}_{start}" for start in range(0, table["length"], TABLE_PIECE))
-            return np.hstack([attributes[piece] for piece in takewhile(lambda piece: piece in attributes, pieces)])
+            return np.hstack(list(_pieces(file[TABLES].attrs, table)))
         dataset = h5.links.find(file, name, "path")
         if isinstance(dataset, h5.links.External) or dataset.is_virtual or dataset.external:
             return None  # these would open other files
@@ -58,3 +56,12 @@ def _stored_numbers(path: str, locking: Locking, table: BinaryTable) -> np.ndarr
         if dataset.shape + dataset.dtype.shape not in (table.shape, (*table.shape, 1)):
             return None
         return dataset[...].reshape(table.shape)
+
+
+def _pieces(attributes: Mapping[str, np.ndarray], table: BinaryTable) -> Iterator[np.ndarray]:
+    """Yield the pieces of a ``table`` up to the first that is missing. Their length differs between releases."""
+    start = 0
+    while start < table["length"] and f"{table.name}_{start}" in attributes:
+        piece = attributes[f"{table.name}_{start}"]
+        yield piece
+        start += max(1, np.size(piece))
