@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pytest
+from support.cases.skipping_cases import RADIUS_FORMULAS, radius_score
 from support.fresh_process import in_fresh_process
 from support.peak import added_by, cache_kernels
 
@@ -14,6 +15,8 @@ from cqsa_arrays.skipping.search.strips import HeadStrips
 
 MIB = 1 << 20
 FLOOR_BYTES = 6 * MIB
+# The bounds of two tables need more.
+FLOOR_OF_TWO_TABLES_BYTES = 10 * MIB
 # On average, a strip has at least the rows whose keys take this much.
 STRIP_BYTES = 24 << 10
 
@@ -64,6 +67,19 @@ def drawn_call(seed, size_bytes):
             arguments["mask"] = cqsa.segments(np.arange(keys) * 5 // keys)
     values = [rng.uniform(1, 2, (keys, value_dim)).astype(dtype)] if value_dim else []
     return Call(function, (q, k, *values), arguments)
+
+
+def call_with_radii(seed, points):
+    """Return a call with a radius for each query, each key or both, by turns."""
+    rng = np.random.default_rng(seed)
+    dtype = rng.choice(["float32", "float64"])
+    dim = int(rng.integers(2, 4))
+    x = (rng.random((points, dim)) * points ** (1 / dim)).astype(dtype)
+    radii = rng.uniform(1, rng.choice([1.5, 4]), points)
+    score = radius_score(RADIUS_FORMULAS["guarded"], *[(radii, None), (None, radii), (radii, radii)][seed % 3])
+    if seed % 2:
+        return Call("attention", (x, x, rng.uniform(1, 2, (points, 3)).astype(dtype)), {"score": score})
+    return Call("log_sum_exp", (x, x), {"score": score})
 
 
 class Outcome(NamedTuple):
@@ -134,6 +150,14 @@ def test_a_sweep_of_budgets_and_threads(outcome_of, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_a_sweep_with_radii(outcome_of, seed):
+    floor_bytes = FLOOR_OF_TWO_TABLES_BYTES if seed % 3 == 2 else FLOOR_BYTES
+    budgets = np.geomspace(floor_bytes, floor_bytes + 16 * MIB, 6)
+    assert_no_cliff(outcome_of, call_with_radii(seed, 150_000), budgets, np.random.default_rng(seed))
+
+
+@pytest.mark.slow
 def test_threads_that_barely_fit_leave_long_tiles_and_the_same_bits(outcome_of):
     rng = np.random.default_rng(0)
     x = (rng.random((150_000, 2)) * 387).astype("float32")
@@ -156,3 +180,15 @@ def peak_bytes(seed, memory, threads, folder):
 def test_the_peak_is_within_the_budget(tmp_path, seed, mib, threads):
     cache_kernels()
     assert in_fresh_process(peak_bytes, seed, mib * MIB, threads, str(tmp_path)) <= mib * MIB
+
+
+def peak_bytes_with_radii(seed, memory, threads, folder):
+    call_with_radii(seed, 200_000)(memory, threads, folder)  # loads the kernels
+    return added_by(call_with_radii(seed, 800_000), memory, threads, folder)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "mib", "threads"), [(0, 6, 1), (1, 8, 8)])
+def test_the_peak_is_within_a_budget_below_the_size_of_the_table(tmp_path, seed, mib, threads):
+    cache_kernels()
+    assert in_fresh_process(peak_bytes_with_radii, seed, mib * MIB, threads, str(tmp_path)) <= mib * MIB
