@@ -46,7 +46,8 @@ def table(values: Any) -> Table:
     Table
         Index it with ``head``, ``query``, ``key`` or ``key - query``. A condition may also index it with ``batch``.
         In one score function, the tables of ``head`` and of ``key - query`` may hold 65,536 numbers in total. Those of
-        ``query`` and ``key`` have no limit, but beyond that total they count in the memory budget.
+        ``query`` and ``key`` have no limit, but beyond that total they count in the memory budget, unless the call
+        skips distant points and can sort them through files.
 
     Raises
     ------

@@ -212,8 +212,10 @@ class PointPass(FirstPass):
     @lazy_attribute
     def _will_sort(self) -> bool:
         shared = self._sortability.with_shared_points
-        if shared.why_inputs_are_unsorted is not None or shared.gains_nothing_by_sorting:
+        if shared.why_inputs_are_unsorted is not None:
             return False
+        if shared.gains_nothing_by_sorting:  # but only strips need no room for the caller's tables
+            return self.keys.tables is not None and shared.account.may_spill and not self._stored_order_fits(shared)
         return not (self._stored_order_saves_files(shared) and shared.has_only_series)
 
     def _stored_order_saves_files(self, sortability: Sortability) -> bool:
@@ -226,6 +228,11 @@ class PointPass(FirstPass):
             return False
         if self.relevance.by_values and not self.keys.has_ordinary_values:  # only a sort can skip most NaN values
             return False
+        return self._stored_order_fits(sortability)
+
+    def _stored_order_fits(self, sortability: Sortability) -> bool:
+        """Whether the search of a series in stored order has room for its runs."""
+        rows = len(self.queries.heads) * self.queries.tokens
         in_stored_order = sortability.account.table(Settings(sorts=False, leaf=MAX_SERIES_LEAF, probes=False))
         return replace(self, may_spill=False).fits and in_stored_order.max_runs >= SERIES_RUNS * rows / MAX_SERIES_LEAF
 

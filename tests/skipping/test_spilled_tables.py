@@ -168,3 +168,16 @@ def test_a_killed_job_resumes_with_the_same_bits_in_any_budget(tmp_path, monkeyp
         assert cqsa.verify("killed.h5", rows=4).passed
         os.remove("killed.h5")
         shutil.copytree("saved", "killed.h5.job")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_segments", [False, True])
+def test_a_series_is_sorted_if_its_table_exceeds_the_budget(tmp_path, has_segments):
+    count = 600_000
+    x = np.arange(count, dtype="float32")[:, None]
+    radii = np.random.default_rng(0).integers(1, 9, count) + 0.5
+    score = radius_score(lambda squares, h: np.where(squares < h * h, 0, -np.inf), radii)
+    mask = cqsa.segments(np.arange(count) // (count // 2)) if has_segments else None
+    result = cqsa.log_sum_exp(x, x, score=score, mask=mask, device="cpu", memory="7MiB", out=tmp_path / "out.h5")
+    inner = slice(10, count // 2 - 10)
+    np.testing.assert_allclose(np.exp(result[inner]), 2 * radii[inner], rtol=1e-5)

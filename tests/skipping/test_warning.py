@@ -2,6 +2,7 @@
 
 import logging
 import re
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -195,23 +196,28 @@ def products(x, **keywords):
     return matrix @ v, matrix @ v, matrix.T @ v
 
 
+def sums_with_radii(x, score, options, **keywords):
+    """This cover takes no strips, so its runs must fit the budget."""
+    radii = cqsa.table(np.random.default_rng(0).uniform(0.002, 0.003, len(x)))
+
+    def by_radius(squared_distance, key):
+        return -squared_distance / radii[key] ** 2
+
+    return cqsa.log_sum_exp(x, x, score=by_radius, options=replace(options, cover="cqs"), **keywords)
+
+
 COARSE_CALLS = {
     "top_k": lambda x, score, **keywords: cqsa.top_k(x, x, 2, **keywords, score=score),
-    "radii": lambda x, score, **keywords: cqsa.log_sum_exp(x, x, score=with_radii(len(x)), **keywords),
+    "radii": sums_with_radii,
     "gradients": lambda x, **keywords: cqsa.attention_backward(x, x, x, x, **keywords),
     "kernel matrix": products,
 }
 
 
-def with_radii(count):
-    radii = cqsa.table(np.random.default_rng(0).uniform(0.002, 0.003, count))
-    return lambda squared_distance, key: -squared_distance / radii[key] ** 2
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "width", "memory"),
-    [("top_k", 0.002, 14), ("radii", 0, 18), ("gradients", 0.006, 19), ("kernel matrix", 0.002, 36)],
+    [("top_k", 0.002, 14), ("radii", 0, 17), ("gradients", 0.006, 19), ("kernel matrix", 0.002, 36)],
 )
 def test_doubled_leaves_get_one_warning_with_a_budget_that_ends_the_doubling(
     doublings, monkeypatch, caplog, name, width, memory
