@@ -190,7 +190,7 @@ def _next_step(entries: dict[Hashable, _Entry], description: CallDescription, st
     if loop is None:
         return None
     request = description.request
-    bands = entry_bands(request)
+    bands = None if loop.value.checked.call.gpu is None else entry_bands(request)
     key_of_any_bands = None if bands is None else (_BANDS, bands.has_only_diagonals, step_key._replace(mask=None))
     shared = entries.get(key_of_any_bands)
     if shared is not None:
