@@ -134,10 +134,12 @@ def test_other_types_and_strided_arrays(trees, dtype, cover):
     assert trees
 
 
-@pytest.mark.parametrize(("queries", "keys"), [(5000, 5000), (1000, 200_000), (50_000, 2000)])
+@pytest.mark.parametrize(("queries", "keys"), [(2000, 2000), (1000, 200_000), (50_000, 2000)])
 def test_small_and_uneven_calls_search_a_tree(trees, queries, keys):
     rng = np.random.default_rng(0)
-    cqsa.top_k(rng.random((queries, 3), "f4"), rng.random((keys, 3), "f4"), 8, score=DISTANCE, device="cpu")
+    arguments = rng.random((queries, 3), "f4"), rng.random((keys, 3), "f4"), 8
+    assert "k-d tree" in cqsa.top_k.plan(*arguments, score=DISTANCE, device="cpu")[0].may_skip
+    cqsa.top_k(*arguments, score=DISTANCE, device="cpu")
     assert trees == [0]
 
 
