@@ -20,7 +20,8 @@ from ..planner.kernel import InputBlock, Part
 from ..scoring.attention import Attention
 from ..scoring.masking.base import TABLE_ROW_BYTES, Mask
 from ..scoring.masking.condition import Condition, is_computed
-from ..scoring.masking.intervals import PiecewiseMask
+from ..scoring.masking.entry_bands import EntryBands
+from ..scoring.masking.intervals import Causal, Full, Pieces, PiecewiseMask, Window
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..system.arithmetic import ceil_div
@@ -28,6 +29,8 @@ from ..system.workers import Workers
 
 # Rows that are computed at once under a mask without a table.
 UNTABULATED_ROWS = 1 << 13
+# These masks have one layer, with one table for all heads of a batch entry.
+SINGLE_TABLE_MASKS = frozenset((Full, Causal, Window, Pieces, EntryBands))
 
 
 def score_variant(problem: Problem) -> Variant:

@@ -1,8 +1,8 @@
 """The cache of whole calls: checks and plans take as long as the arithmetic of a small call, and loops repeat them.
 
-A small call of attention or ``top_k`` on the CPU is launched by its ``Family``. Any other call with the key of an
-earlier one (see ``call_key``) runs that one's steps. If it shares only the key of the loop, as the next token of a
-decoder does, it skips the checks of its arrays and gets its own kernel. No entry refers to arrays.
+A small call of attention, its gradients or ``top_k`` on the CPU is launched by its ``Family``. Any other call with the
+key of an earlier one (see ``call_key``) runs that one's steps. If it shares only the key of the loop, as the next token
+of a decoder does, it skips the checks of its arrays and gets its own kernel. No entry refers to arrays.
 """
 
 from __future__ import annotations
@@ -273,7 +273,7 @@ def remember(
     if _table_bytes(first) > MAX_SHARED_TABLE_BYTES:
         _watch(description.identified)
     if member is not None and may_begin_family(member):
-        family = family_of(member, description, first, call, inputs)
+        family = family_of(member, description, passes, call, inputs)
         _make_room()
         _CALLS[member.key] = {_FAMILY: _Entry(family, [])}
         if family is not None and family.attention_of(member) is not None:

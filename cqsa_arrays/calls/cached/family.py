@@ -6,15 +6,16 @@ Whatever is in doubt goes to the ordinary checks, so nothing here raises an erro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context
 from dataclasses import dataclass, replace
 from operator import itemgetter
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ...engine.hidden_queries import HiddenQueries
+from ...planner.reduction import Reduction
 from ...planner.whole_plan import FamilyKernel, HasFamilies
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask
@@ -31,7 +32,7 @@ from ...system.errors import KernelError
 from ..first_pass import is_large
 from ..masks import is_column
 from ..out_arrays import given_arrays
-from ..request import Pass, Request, Scoring
+from ..request import Pass, Pending, Request, Scoring
 from ..scores import has_large_bias
 from ..whole_call import InputKey, WholeCall, copied_to, plan_whole
 from .call_key import CallDescription
@@ -41,6 +42,7 @@ from .member import Member
 # With twice as many keys, a call of this size on the CPU still has the same device and plan.
 MAX_PAIRS = 1 << 22
 MAX_FLOPS = MIN_GPU_FLOPS // 2
+_KEY_INPUTS = "k", "v"
 _HALF = np.dtype(np.float16)
 
 # Returns an array with the axes (batch, heads, tokens, dim).
@@ -57,9 +59,10 @@ def _view_for(layout: Layout) -> View | None:
 
 
 class _Result(NamedTuple):
-    """An output, whose shape has the rows between ``before`` and ``after``. It ``is_rounded`` from another array."""
+    """An output, with the queries or keys between the axes ``before`` and ``after``. It may be rounded from a copy."""
 
     name: str
+    is_along_keys: bool
     before: tuple[int, ...]
     after: tuple[int, ...]
     dtype: np.dtype
@@ -67,11 +70,17 @@ class _Result(NamedTuple):
     is_rounded: bool
 
     @classmethod
-    def of(cls, output: Output, compute_dtype: np.dtype) -> _Result:
+    def of(cls, output: Output, reduction: Reduction, compute_dtype: np.dtype) -> _Result:
         shape = output.physical_shape
         axis = output.layout.name.index("n")
         is_rounded = output.dtype not in (compute_dtype, np.int64)
-        return cls(output.name, shape[:axis], shape[axis + 1 :], output.dtype, _view_for(output.layout), is_rounded)
+        is_along_keys = _is_along_keys(output, reduction)
+        view = _view_for(output.layout)
+        return cls(output.name, is_along_keys, shape[:axis], shape[axis + 1 :], output.dtype, view, is_rounded)
+
+
+def _is_along_keys(output: Output, reduction: Reduction) -> bool:
+    return reduction.labelled_like(output.name)[0] in _KEY_INPUTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,8 +169,8 @@ class Family:
         results = {}
         outputs = {}
         rounded = []
-        for name, before, after, dtype, view, is_rounded in self.results:
-            shape = (*before, member.rows, *after)
+        for name, is_along_keys, before, after, dtype, view, is_rounded in self.results:
+            shape = (*before, member.keys if is_along_keys else member.rows, *after)
             if targets is None:
                 array = np.empty(shape, dtype)
             elif (array := next(targets)).shape != shape:
@@ -195,25 +204,28 @@ def _fits(mask: Mask, lengths: tuple[int, ...]) -> bool:
 
 
 def family_of(
-    member: Member, description: CallDescription, checked: Pass, call: WholeCall, inputs: Mapping[InputKey, CachedInput]
-) -> Family | None:
-    """Return the family of a pass that has run as ``call``; None if its members may need different checks or plans."""
+    member: Member, description: CallDescription, passes: Sequence[Pass], call: WholeCall,
+    inputs: Mapping[InputKey, CachedInput],
+) -> Family | None:  # fmt: skip
+    """Return the family of ``passes`` that have run as ``call``; None if its members may need other checks or plans."""
     request = description.request
-    if not isinstance(request.reduction, HasFamilies) or call.gpu is not None or not _is_typical(member, description):
+    checked = passes[-1]
+    reduction = checked.request.reduction
+    if not isinstance(reduction, HasFamilies) or call.gpu is not None or not _is_typical(member, description):
         return None
-    if any(each.head_repeats > 1 for each in inputs.values()):
+    if len(inputs) != len(member.arrays) or any(each.head_repeats > 1 for each in inputs.values()):
         return None
 
-    largest = _largest_member(member, description, checked, inputs)
-    reduction = cast("HasFamilies", checked.request.reduction)
+    largest_passes = _largest_member(member, passes, inputs, has_mask_object=description.has_mask_object)
+    largest = largest_passes[-1]
     pairs, pair_flops = reduction.max_work(largest.inputs, largest.attention)
-    if pairs > MAX_PAIRS or pairs * pair_flops > MAX_FLOPS or is_large(largest):
+    if pairs > MAX_PAIRS or pairs * pair_flops > MAX_FLOPS or any(map(is_large, largest_passes)):
         return None
-    planned = plan_whole([largest])
+    planned = plan_whole(largest_passes)
     if planned is None or planned[0].may_run_long:
         return None
-    [step] = planned[0].steps
-    kernel = reduction.family_kernel(step.kernel, largest.inputs)
+    steps = planned[0].steps
+    kernel = reduction.family_kernel([step.kernel for step in steps], largest.inputs)
     if kernel is None:
         return None
 
@@ -236,9 +248,9 @@ def family_of(
         views=tuple((name, view) for name, view in views.items() if view is not None),
         copied=tuple(each for key, each in inputs.items() if key.is_copy),
         reads_points=reads_magnitudes(request.reduction),
-        results=tuple(_Result.of(output, call.compute_dtype) for output in checked.outputs),
+        results=tuple(_Result.of(output, reduction, call.compute_dtype) for output in checked.outputs),
         compute_dtype=call.compute_dtype,
-        hidden=step.hidden,
+        hidden=steps[-1].hidden,
         library_of_result={name: model for name, model in libraries if type(member.given[model]) is not np.ndarray},
     )
 
@@ -257,25 +269,34 @@ def _is_typical(member: Member, description: CallDescription) -> bool:
 
 
 def _largest_member(
-    member: Member, description: CallDescription, checked: Pass, inputs: Mapping[InputKey, CachedInput]
-) -> Pass:
-    """Return the pass with the most rows and keys of its magnitudes, and without any mask object. Its arrays are 0."""
+    member: Member, passes: Sequence[Pass], inputs: Mapping[InputKey, CachedInput], *, has_mask_object: bool
+) -> list[Pass]:
+    """Return the passes with the most rows and keys of their magnitudes, on zeros, and without any mask object."""
     rows = (1 << member.rows.bit_length()) - 1
     keys = (1 << member.keys.bit_length()) - 1
     arrays = {}
     for key, described in inputs.items():
-        given = description.arrays[key.name]
+        given = member.arrays[key.name]
         batch, heads, tokens, last = described.layout.logical_shape(given.shape)
         if key.name in PAIRS:
             shape = batch, heads, rows if tokens > 1 else 1, keys if last > 1 else 1
         else:
-            shape = batch, heads, rows if key.name == "q" else keys, last
+            shape = batch, heads, keys if key.name in _KEY_INPUTS else rows, last
         is_broadcast = key.is_copy or described.layout.logical(given).strides[3] == 0
         vector = np.zeros(1 if is_broadcast else shape[3], given.dtype)
         arrays[key.name] = described.layout.physical(np.broadcast_to(vector, shape))
-    sources = Inputs(**{each.name: each.source(arrays) for each in inputs.values()})
-    attention = checked.attention
-    if description.has_mask_object:
-        attention = Attention(Full(), attention.score, attention.bias)
-    outputs = [replace(each, shape=(*each.shape[:2], rows, each.shape[3])) for each in checked.outputs]
-    return replace(checked, inputs=sources, rows=sources.q, attention=attention, outputs=outputs)
+    sources = {each.name: each.source(arrays) for each in inputs.values()}
+
+    largest = []
+    for checked in passes:
+        attention = checked.attention
+        if has_mask_object:
+            attention = Attention(Full(), attention.score, attention.bias)
+        outputs = []
+        for output in checked.outputs:
+            tokens = keys if _is_along_keys(output, checked.request.reduction) else rows
+            outputs.append(replace(output, shape=(*output.shape[:2], tokens, output.shape[3])))
+        of_pass = Inputs(**{name: sources[name] for name in checked.inputs.named})
+        largest.append(replace(checked, inputs=of_pass, rows=of_pass.q, attention=attention, outputs=outputs))
+        sources |= {output.name: Pending(output, False, None) for output in outputs}
+    return largest

@@ -31,7 +31,7 @@ from .call_key import TOKEN_MAJOR_LAYOUTS, VALUE_TYPES, out_keys
 # The kinds of arguments besides NumPy's arrays.
 # Masks and biases by distance are objects, which count only by their class.
 _TENSOR, _VALUE, _OBJECT, _OPTIONS, _OTHER = range(5)
-_VECTORS = frozenset("qkv")
+_VECTORS = frozenset(("q", "k", "v", "grad_output"))
 _INPUT_OF_PAIRS = {"mask": MASKS[0], "bias": "bias"}
 
 
@@ -101,7 +101,7 @@ def describe_member(
                 rows = shape[axis]
             elif name == "k":
                 keys = shape[axis]
-            elif shape[axis] != keys:
+            elif shape[axis] != (keys if name == "v" else rows):
                 return None
             key.append((name, cls, value.dtype, value.strides[-1], shape[:axis], shape[axis + 1 :]))
             arrays[name] = value

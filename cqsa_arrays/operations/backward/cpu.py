@@ -91,17 +91,70 @@ def load_kernel(problem: Problem) -> None:
     Code(problem)
 
 
+class Launcher:
+    """Launches the code of a problem, whose mask and bias it does not keep. ``scratch`` is as for ``run_items``."""
+
+    def __init__(
+        self, problem: Problem, sizes: Residency, scratch: int | np.ndarray, *, keeps_scores: bool = False
+    ) -> None:
+        self._code = Code(problem, keeps_scores)
+        self._item_rows = item_rows(problem, sizes)
+        self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
+        self._threads = sizes.threads
+        self._scratch = scratch
+
+    def run(self, inputs: Descriptor, queries: InputBlock, keys: Sequence[InputBlock], done: Done) -> None:
+        """Pack a ``GradientCall``, or a ``KeySumsCall`` if there are no values, and run its work items."""
+
+        def array_of_queries(name: str) -> tuple[int, ...]:
+            return strided(queries[name]) if name in queries.arrays else NO_ARRAY
+
+        batches, heads, rows, head_dim, value_dim = inputs.folded_shape
+        item_rows = self._item_rows
+        if inputs.folded_heads > 1:  # an item has whole heads
+            item_rows -= item_rows % len(queries.tokens)
+        items_per_head = ceil_div(rows, item_rows)
+        # A ``Keys`` record has room for two arrays, so column sums name theirs twice. A pass for dq alone has none.
+        first, second = ("dk", "dv") if value_dim else ("sums", "sums")
+        sum_records = b"".join(
+            Keys.layout.pack(block.tokens.start, len(block.tokens), *strided(block[first]), *strided(block[second]))
+            for block in keys
+            if first in block.arrays
+        )
+        sums_address = bytes_address(sum_records) if sum_records else 0
+        is_wide = bool(sum_records) and keys[0][first].itemsize == 8  # the sums are float64
+        heads_per_sum = queries["q"].shape[1] // keys[0]["k"].shape[1] if value_dim else 1
+        passed = np.zeros((items_per_head, batches * heads), np.int64)  # each item's progress through the keys
+        fields = [
+            item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *array_of_queries("m"),
+            *array_of_queries("l"), sums_address, is_wide, heads_per_sum, passed.size, array_fields(passed)[0],
+        ]  # fmt: skip
+        if value_dim:
+            for name in ("grad_output", "acc", "delta", "dq"):
+                fields += array_of_queries(name)
+            call = GradientCall.layout.pack(*fields, *self._code.fields)
+        else:
+            call = KeySumsCall.layout.pack(*fields)
+        # A rough estimate, for the thread pool.
+        flops = batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS)
+        progress = ItemProgress(done or ignore_rows, inputs, item_rows)
+        run_items(
+            self._code.function, call, passed.size, self._threads, flops, LAYER_BYTES * inputs.layer_count,
+            self._scratch, in_parts=False,
+            report=lambda finished: progress.report(finished.reshape(items_per_head, -1).T),
+        )  # fmt: skip
+        progress.finish()
+
+
 class HostSums:
     """The HostKernel of all ``WeightedSums``. It computes the results that it finds among the arrays of its blocks."""
 
-    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots, *, keeps_scores: bool = False) -> None:
+    def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         self._problem = problem
         self._sizes = sizes
-        self._code = Code(problem, keeps_scores)
-        self._item_rows = item_rows(problem, sizes)
         self._scratch = slots_of("scratch")
-        self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
-        self._addresses: np.ndarray | int = np.array([array_fields(array)[0] for array in self._scratch])
+        addresses = np.array([array_fields(array)[0] for array in self._scratch])
+        self._launcher = Launcher(problem, sizes, addresses)
         self._totals = () if problem.axes["q"] == ROWS else slots_of("totals")
 
     def accumulate(self, part: Part, state: State) -> None:
@@ -170,52 +223,10 @@ class HostSums:
             for blocks in block_groups:
                 key_blocks = [block.key_block for block in blocks]
                 for inputs in launches(rows, key_blocks, attention, self._sizes.query_chunk, folds_heads=folds_heads):
-                    self._launch(inputs, rows, blocks, None if by_tiles else done)
+                    self._launcher.run(inputs, rows, blocks, None if by_tiles else done)
             if by_tiles and done:
                 batches, heads = rows["q"].shape[:2]
                 done(rows.tokens, batches * heads)
-
-    def _launch(self, inputs: Descriptor, queries: InputBlock, keys: Sequence[InputBlock], done: Done) -> None:
-        """Pack a ``GradientCall``, or a ``KeySumsCall`` if there are no values, and run its work items."""
-
-        def array_of_queries(name: str) -> tuple[int, ...]:
-            return strided(queries[name]) if name in queries.arrays else NO_ARRAY
-
-        batches, heads, rows, head_dim, value_dim = inputs.folded_shape
-        item_rows = self._item_rows
-        if inputs.folded_heads > 1:  # an item has whole heads
-            item_rows -= item_rows % len(queries.tokens)
-        items_per_head = ceil_div(rows, item_rows)
-        # A ``Keys`` record has room for two arrays, so column sums name theirs twice. A pass for dq alone has none.
-        first, second = ("dk", "dv") if value_dim else ("sums", "sums")
-        sum_records = b"".join(
-            Keys.layout.pack(block.tokens.start, len(block.tokens), *strided(block[first]), *strided(block[second]))
-            for block in keys
-            if first in block.arrays
-        )
-        sums_address = bytes_address(sum_records) if sum_records else 0
-        is_wide = bool(sum_records) and keys[0][first].itemsize == 8  # the sums are float64
-        heads_per_sum = queries["q"].shape[1] // keys[0]["k"].shape[1] if value_dim else 1
-        passed = np.zeros((items_per_head, batches * heads), np.int64)  # each item's progress through the keys
-        fields = [
-            item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *array_of_queries("m"),
-            *array_of_queries("l"), sums_address, is_wide, heads_per_sum, passed.size, array_fields(passed)[0],
-        ]  # fmt: skip
-        if value_dim:
-            for name in ("grad_output", "acc", "delta", "dq"):
-                fields += array_of_queries(name)
-            call = GradientCall.layout.pack(*fields, *self._code.fields)
-        else:
-            call = KeySumsCall.layout.pack(*fields)
-        # A rough estimate, for the thread pool.
-        flops = batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS)
-        progress = ItemProgress(done or ignore_rows, inputs, item_rows)
-        run_items(
-            self._code.function, call, passed.size, self._sizes.threads, flops, LAYER_BYTES * inputs.layer_count,
-            self._addresses, in_parts=False,
-            report=lambda finished: progress.report(finished.reshape(items_per_head, -1).T),
-        )  # fmt: skip
-        progress.finish()
 
     def close(self) -> None:
         self._scratch = self._totals = ()
@@ -227,12 +238,13 @@ class WholeSums(HostSums):
     replaces_passes = True
 
     def __init__(self, problem: Problem, sizes: Residency, plan_bytes: int, kept_bytes: int) -> None:
-        super().__init__(problem, sizes, lambda _: (), keeps_scores=True)
+        self._problem = problem
+        self._sizes = sizes
         # Keys own the rows of this problem, so it calls them queries, and the reverse.
         self._queries = Range(0, problem.key_tokens)
         self._keys = Range(0, problem.query_tokens)
-        # A number in place of addresses asks the thread pool for this much scratch.
-        self._addresses = host_workspace(problem, sizes)[0].slot_bytes + kept_bytes
+        scratch_bytes = host_workspace(problem, sizes)[0].slot_bytes + kept_bytes
+        self._launcher = Launcher(problem, sizes, scratch_bytes, keeps_scores=True)
         self._variant = score_variant(problem)
         self.size_bytes = plan_bytes + sizes.threads * kept_bytes
 

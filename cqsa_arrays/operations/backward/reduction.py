@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
+from ...engine.whole_step import HostStep
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import VECTOR, HostKernel, Slots
@@ -20,6 +21,7 @@ from ...planner.protocols import Fusing, Verified
 from ...planner.reduction import Input, Reduction
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import Buffer, Residency
+from ...planner.whole_plan import FamilyKernel, HasFamilies, WholeKernel
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import intervals_of
@@ -34,12 +36,13 @@ from ..attention.reduction import Statistics
 from ..tiled import TiledReduction
 from .cuda import GradientsVariant
 from .reference import exact_sums, with_delta
-from .workspace import ITEM_ROWS, host_workspace
+from .workspace import ITEM_ROWS, host_workspace, item_rows
 
 if TYPE_CHECKING:
-    from . import cpu
+    from . import cpu, family
 else:
     cpu = LazyModule(".cpu", __package__)
+    family = LazyModule(".family", __package__)
 
 # With more queries for each key, its running sums are kept in float64.
 MAX_NARROW_TERMS = 1 << 16
@@ -212,7 +215,7 @@ class KeyGradients(Gradients):
 
 
 @dataclass(frozen=True)
-class FusedGradients(QueryGradients):
+class FusedGradients(QueryGradients, HasFamilies):
     """Both passes in one, with five products instead of seven: queries own dq, and also add to dk and dv."""
 
     kind = "backward.fused"
@@ -231,6 +234,23 @@ class FusedGradients(QueryGradients):
 
     def flops_per_pair(self, problem: Problem) -> int:
         return 6 * problem.head_dim + 4 * problem.value_dim
+
+    def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
+        pairs, forward_flops = SavedStatistics().max_work(inputs, attention)
+        return pairs, 4 * forward_flops  # of both passes
+
+    def family_kernel(self, kernels: Sequence[WholeKernel], inputs: Inputs) -> FamilyKernel | None:
+        *forward, step = kernels
+        if not forward or not isinstance(step, HostStep) or len(step.groups) > 1:
+            return None
+        # Work items and the type of the sums decide bits, so they must be those of the smallest calls.
+        problem = step.problem
+        if item_rows(problem, step.plan.chosen.residency) > ITEM_ROWS[0]:
+            return None
+        if problem.query_tokens * problem.heads_per_key > MAX_NARROW_TERMS:
+            return None
+        statistics = SavedStatistics().family_kernel(forward, inputs)
+        return None if statistics is None else family.GradientFamily(statistics, step.plan)
 
 
 def _key_fields(inputs: Inputs, dtype: str) -> tuple[Field, ...]:

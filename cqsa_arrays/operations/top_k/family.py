@@ -13,14 +13,10 @@ from ...planner import Plan
 from ...planner.whole_plan import MAX_PREPARED_LAUNCHES
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask
-from ...scoring.masking.entry_bands import EntryBands
-from ...scoring.masking.intervals import Causal, Full, Pieces, Window
+from ..panels import SINGLE_TABLE_MASKS
 from .cpu import NO_ORDER, SearchLaunch, by_products, factors_of, load_kernel
 from .magnitudes import ModerateRange
 from .sizes import SearchScratch
-
-# These have one table of one layer for all heads.
-_PLAIN_MASKS = frozenset((Full, Causal, Window, Pieces, EntryBands))
 
 
 class TopKFamily:
@@ -41,7 +37,7 @@ class TopKFamily:
         self._launches: dict[int, SearchLaunch] = {}
 
     def takes_mask(self, mask: Mask, lengths: tuple[int, ...]) -> bool:
-        return type(mask) in _PLAIN_MASKS
+        return type(mask) in SINGLE_TABLE_MASKS
 
     def has_moderate_points(self, inputs: Mapping[str, np.ndarray]) -> bool:
         return self._moderate.holds(inputs["q"], inputs["k"])

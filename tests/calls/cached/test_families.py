@@ -21,10 +21,11 @@ from cqsa_arrays.operations.top_k.magnitudes import ModerateRange, needs_float64
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import HostSource, Layout
 from cqsa_arrays.storage.sources.inputs import Inputs
+from cqsa_arrays.system.caches import clear_plan_caches
 
 X = np.random.default_rng(0).standard_normal((2, 4, 64, 16), "f4")
 PAIRS = np.random.default_rng(1).standard_normal((64, 64), "f4")
-OPERATIONS = "attention", "statistics", "log_sum_exp", "top_k"
+OPERATIONS = "attention", "statistics", "log_sum_exp", "top_k", "gradients"
 MASKS = "none", "none", "causal", "window", "lengths", "segments", "two layers", "array", "offsets and lengths"
 BIASES = "none", "none", "alibi", "array", "wide array", "table"
 
@@ -33,6 +34,11 @@ BIASES = "none", "none", "alibi", "array", "wide array", "table"
 def checks():
     with mock.patch.object(run, "check_call", wraps=run.check_call) as counted:
         yield counted
+
+
+def families():
+    entries = [each[call_cache._FAMILY] for each in call_cache._CALLS.values() if call_cache._FAMILY in each]
+    return [entry.value for entry in entries if entry.value is not None]
 
 
 def drawn_loop(operation, seed):
@@ -97,6 +103,10 @@ MEMBERS = {
     "options": lambda rows, keys: cqsa.attention(*qkv(rows, keys), options=cqsa.Options(threads=3, kernel="vector")),
     "vectors": lambda rows, keys: cqsa.attention(PAIRS[0, :rows], PAIRS[1, :keys], PAIRS[2, :keys]),
     "statistics": lambda rows, keys: cqsa.statistics(*qkv(rows, keys)),
+    "gradients": lambda rows, keys: cqsa.attention_backward(*qkv(rows, keys), X[:, :, -rows:]),
+    "gradients of padded halves": lambda rows, keys: cqsa.attention_backward(
+        *qkv(rows, keys, X.astype("f2")), X[:, :, -rows:].astype("f2"), mask=cqsa.lengths([0, keys - 3])
+    ),
     "gaussian": lambda rows, keys: cqsa.log_sum_exp(X[0, 0, :rows], X[0, 1, :keys], score=cqsa.gaussian(3.0)),
     "top_k": lambda rows, keys: cqsa.top_k(*qkv(rows, keys)[:2], 40),
     "neighbours": lambda rows, keys: cqsa.top_k(*qkv(rows, keys)[:2], 3, score=cqsa.gaussian(1.0)),
@@ -147,17 +157,27 @@ def test_a_scratch_folder_is_checked_in_each_call(tmp_path) -> None:
         cqsa.attention(Q, K, V, options=options)
 
 
-@pytest.mark.parametrize("function", [cqsa.log_sum_exp, lambda *arrays, **rest: cqsa.top_k(*arrays, 2, **rest)])
+@pytest.mark.parametrize(
+    "function",
+    [
+        cqsa.log_sum_exp,
+        lambda q, k, **keywords: cqsa.top_k(q, k, 2, **keywords),
+        lambda q, k, **keywords: cqsa.attention_backward(q, k, k, q, **keywords),
+    ],
+    ids=["log_sum_exp", "top_k", "gradients"],
+)
 def test_a_family_keeps_nothing_of_its_members(function) -> None:
     references = []
     for rows in (9, 10):
         given = X[:, :, :rows].copy(), X.copy(), cqsa.lengths([60, 9]), PAIRS[:rows].copy(), cqsa.alibi([0.5])
         q, k, mask, array, bias = given
-        function(q, k, mask=mask, bias=bias + array)
-        references += map(weakref.ref, given)
+        function(q, k, mask=mask, bias=bias)
+        function(q, k, mask=mask, bias=array)
+        references += map(weakref.ref, (*given, bias.numbers, mask.limits.keys))
     del given, q, k, mask, array, bias
+    clear_plan_caches()
     gc.collect()
-    assert call_cache._CALLS
+    assert len(families()) == 2
     assert [reference() for reference in references] == [None] * len(references)
 
 
@@ -165,8 +185,8 @@ def test_the_launches_of_a_family_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(attention_family, "MAX_PREPARED_LAUNCHES", 4)
     for rows in range(16, 32):
         cqsa.attention(*qkv(rows, 40))
-    [entries] = call_cache._CALLS.values()
-    assert 0 < len(entries[call_cache._FAMILY].value.kernel._launches) <= 4
+    [family] = families()
+    assert 0 < len(family.kernel._launches) <= 4
 
 
 def test_the_members_of_top_k_share_their_code() -> None:
