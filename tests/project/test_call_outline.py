@@ -1,10 +1,20 @@
 """The design page shows the stack of a real call. ``tests/gpu/test_gpu_call_outline.py`` checks the GPU's part."""
 
-from support.call_outline import Function, outline, trace_attention, wrong_lines
+import numpy as np
+from support.call_outline import Function, outline, stacks_of, trace_attention, wrong_lines
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu import driver
 from cqsa_arrays.kernels.cpu.code import address_of
 from cqsa_arrays.kernels.cpu.codegen.attend import attend_panels
+
+
+def test_calls_in_memory_run_as_outlined():
+    x = np.ones((40, 16), "float32")
+    cqsa.attention(x[:9], x, x, device="cpu")  # tracing the imports and the compilation would be slow
+    stacks = stacks_of(lambda: [cqsa.attention(x[:rows], x, x, device="cpu") for rows in (33, 40)])
+    stacks |= stacks_of(lambda: [cqsa.attention(x, x, x, mask=cqsa.causal(), causal=True) for _ in range(2)])
+    assert wrong_lines(outline("In memory"), stacks) == []
 
 
 def test_ordinary_and_durable_jobs_reach_the_executor_as_outlined(tmp_path):

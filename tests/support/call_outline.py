@@ -42,17 +42,23 @@ def trace_attention(folder, device, *, durable=False):
         file["x"] = np.random.default_rng(0).standard_normal((200, 16), "float32")
     x = f"{folder / 'x.h5'}:/x"
     options = cqsa.Options(threads=1, durable=durable, overwrite=True, sync=False)
-    stacks = set()
-
-    def record(frame, event, argument):
-        if event == "call" and frame.f_code.co_filename.startswith(str(PACKAGE)):
-            stacks.add(_stack(frame))
 
     def call():
         cqsa.attention(x, x, x, device=device, out=folder / f"durable-{durable}.h5", options=options)
 
     call()  # tracing the imports and the compilation would be slow
     clear_plan_caches()
+    return stacks_of(call)
+
+
+def stacks_of(call):
+    """Return all stacks of this thread during ``call()``."""
+    stacks = set()
+
+    def record(frame, event, argument):
+        if event == "call" and frame.f_code.co_filename.startswith(str(PACKAGE)):
+            stacks.add(_stack(frame))
+
     previous = sys.getprofile()
     sys.setprofile(record)
     try:

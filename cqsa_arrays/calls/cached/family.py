@@ -213,13 +213,16 @@ def family_of(
     reduction = checked.request.reduction
     if not isinstance(reduction, HasFamilies) or call.gpu is not None or not _is_typical(member, description):
         return None
-    if len(inputs) != len(member.arrays) or any(each.head_repeats > 1 for each in inputs.values()):
+    if len(inputs) != len(member.arrays):  # an argument is unused, or the passes read it in two ways
         return None
 
+    if any(output.dtype.kind in "biu" and output.dtype != np.int64 for output in checked.outputs):
+        return None  # only floats are converted
+    if not _is_small(reduction, checked):  # this spares a large call the rest
+        return None
     largest_passes = _largest_member(member, passes, inputs, has_mask_object=description.has_mask_object)
     largest = largest_passes[-1]
-    pairs, pair_flops = reduction.max_work(largest.inputs, largest.attention)
-    if pairs > MAX_PAIRS or pairs * pair_flops > MAX_FLOPS or any(map(is_large, largest_passes)):
+    if not _is_small(reduction, largest) or any(map(is_large, largest_passes)):
         return None
     planned = plan_whole(largest_passes)
     if planned is None or planned[0].may_run_long:
@@ -253,6 +256,11 @@ def family_of(
         hidden=steps[-1].hidden,
         library_of_result={name: model for name, model in libraries if type(member.given[model]) is not np.ndarray},
     )
+
+
+def _is_small(reduction: HasFamilies, checked: Pass) -> bool:
+    pairs, pair_flops = reduction.max_work(checked.inputs, checked.attention)
+    return pairs <= MAX_PAIRS and pairs * pair_flops <= MAX_FLOPS
 
 
 def _is_typical(member: Member, description: CallDescription) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Hashable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -20,7 +21,7 @@ from ...scoring.masking.base import Mask
 from ...scoring.scores.bias import DistanceBias
 from ...storage import as_array
 from ...storage.kinds.memory import is_plain
-from ...storage.libraries.dlpack import torch_of
+from ...storage.libraries.dlpack import import_tensor, torch_of
 from ...storage.libraries.host import base_memmap
 from ...system.errors import ArgumentError
 from ...system.limits import THREADS_VARIABLE, processors
@@ -93,7 +94,11 @@ def describe_member(
                 return None
 
         shape = value.shape
-        if not (shape and value.flags.aligned) or (value.base is not None and base_memmap(value) is not None):
+        if not (shape and value.flags.aligned):
+            return None
+        base = value.base
+        is_in_ram = base is None or (type(base) is np.ndarray and base.base is None)  # most arrays, without a search
+        if not is_in_ram and base_memmap(value) is not None:
             return None
         if name in _VECTORS:
             axis = len(shape) - inner_axes if len(shape) > 2 else 0
@@ -130,12 +135,12 @@ def _is_token_major(layout: object) -> bool:
 
 
 def _host_array(tensor: Any) -> np.ndarray | None:
-    if not (tensor.is_cpu and is_plain(tensor)):
+    if not is_plain(tensor):
         return None
-    try:
-        array: np.ndarray = as_array(tensor, "array")
-    except ArgumentError:  # the checks raise it again, with the name of the argument
-        return None
+    array = import_tensor(tensor)
+    if array is None and tensor.is_cpu:  # bfloat16, or a tensor that is refused
+        with suppress(ArgumentError):  # the checks raise it again, with the name of the argument
+            array = as_array(tensor, "array")
     return array
 
 

@@ -40,7 +40,7 @@ class TopKFamily:
         return type(mask) in SINGLE_TABLE_MASKS
 
     def has_moderate_points(self, inputs: Mapping[str, np.ndarray]) -> bool:
-        return self._moderate.holds(inputs["q"], inputs["k"])
+        return self._moderate.holds(inputs["q"]) and self._moderate.holds(inputs["k"])
 
     def run(self, attention: Attention, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> bool:
         q = inputs["q"]

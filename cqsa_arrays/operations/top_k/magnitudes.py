@@ -19,7 +19,7 @@ from ...system.errors import ArgumentError
 # Limits of the sample of each input. Its memory is freed before the job takes its own.
 MAX_BLOCKS = 16
 MAX_ELEMENTS = 1 << 14
-# Up to this size, a look at all elements of q and k is quicker than their sample.
+# Up to this size, a look at all elements of an input is quicker than its sample.
 MAX_SCANNED_ELEMENTS = 1 << 16
 # The best scores may lie this many bits below a typical term, because terms cancel or points are close.
 SMALL_SCORE_BITS = 12
@@ -76,12 +76,11 @@ class ModerateRange(NamedTuple):
             most = (highest - max(0.0, scale)) / 2
         return cls(*(2.0 ** min(exponent, _DOUBLE.maxexp - 1) for exponent in (least, most)))
 
-    def holds(self, q: np.ndarray, k: np.ndarray) -> bool:
-        """Whether small arrays have only such elements. This is quicker than their sample."""
-        if q.size + k.size > MAX_SCANNED_ELEMENTS:
+    def holds(self, array: np.ndarray) -> bool:
+        """Whether ``array`` is small, and has only such elements. This is quicker than its sample."""
+        if array.size > MAX_SCANNED_ELEMENTS:
             return False
-        sizes = np.concatenate((q, k), axis=None)
-        np.abs(sizes, sizes)
+        sizes = abs(array)
         # These find NaN too, in a fifth of the time of ``min`` and ``max``.
         if not sizes.item(sizes.argmax()) <= self.most:
             return False

@@ -147,6 +147,27 @@ def test_a_family_refuses_what_an_empty_cache_refuses(name) -> None:
     assert str(found.value) == str(expected.value)
 
 
+def test_tensors_form_families_and_are_refused_like_others(checks) -> None:
+    torch = pytest.importorskip("torch")
+    for dtype in (torch.float32, torch.bfloat16):
+        checks.reset_mock()
+        calls = [[torch.from_numpy(x).to(dtype) for x in qkv(rows, 30 + rows)] for rows in (9, 12)]
+        results = [cqsa.attention(*tensors) for tensors in calls]
+        assert checks.call_count == 1
+        with by_executor():
+            assert torch.equal(results[1], cqsa.attention(*calls[1]))
+        with pytest.raises(cqsa.ArgumentError, match=r"k\.detach"):
+            cqsa.attention(calls[1][0], calls[1][1].requires_grad_(), calls[1][2])
+
+
+def test_a_masked_array_is_no_member() -> None:
+    cqsa.attention(Q, K, V)
+    values = np.ma.masked_array(V, mask=V > 2)
+    with empty_caches():
+        expected = described(cqsa.attention(Q, K, values))
+    assert described(cqsa.attention(Q, K, values)) == expected != described(cqsa.attention(Q, K, V))
+
+
 def test_a_scratch_folder_is_checked_in_each_call(tmp_path) -> None:
     options = cqsa.Options(scratch=tmp_path / "scratch")
     options.scratch.mkdir()
@@ -205,6 +226,6 @@ def test_moderate_elements_never_need_float64() -> None:
         factor = 2.0 ** rng.integers(-30, 30)
         score = DotProduct(factor) if rng.integers(2) else cqsa.gaussian(float(factor))
         inputs = Inputs(q=HostSource(q, Layout("bhnd"), "q"), k=HostSource(k, Layout("bhnd"), "k"))
-        is_moderate = ModerateRange.of(score, "float32", 31, 16).holds(q, k)
+        is_moderate = all(map(ModerateRange.of(score, "float32", 31, 16).holds, (q, k)))
         answers.append((is_moderate, needs_float64(inputs, score, is_masked=False)))
     assert set(answers) == {(True, False), (False, False), (False, True)}
