@@ -192,16 +192,19 @@ class Store:
         self._cache_bytes = cache_bytes
         self._end = 0
 
-    def array(self, shape: tuple[int, ...], dtype: Any, *, is_transposed: bool = False) -> Array:
-        """Return an array of this ``shape``; see ``FileArray``. Raises StorageError if the disk has no room."""
+    def array(self, shape: tuple[int, ...], dtype: Any, *, is_transposed: bool = False, caches: int = 1) -> Array:
+        """Return an array of this ``shape``; see ``FileArray``. Raises StorageError if the disk has no room.
+
+        It gets the memory of this many ``caches``.
+        """
         size_bytes = math.prod(shape) * np.dtype(dtype).itemsize
-        if self._cache_bytes is None or size_bytes <= self._cache_bytes:
+        if self._cache_bytes is None or size_bytes <= caches * self._cache_bytes:
             return allocate(shape, dtype) if size_bytes >= PIECE_BYTES else np.zeros(shape, dtype)
         offset = self._end
         self._end += size_bytes
         self._file.resize(self._end)
         stored_shape = shape[::-1] if is_transposed else shape
-        return FileArray(self._file, offset, stored_shape, np.dtype(dtype), self._cache_bytes, is_transposed)
+        return FileArray(self._file, offset, stored_shape, np.dtype(dtype), caches * self._cache_bytes, is_transposed)
 
 
 def part_of(array: Array, places: Range) -> Array:

@@ -32,6 +32,8 @@ MAX_COUNT = 2**30 - 1
 LEAF_BYTES = 32
 # The smallest and the largest weights of those two nodes, in float64.
 LEAF_WEIGHT_BYTES = 32
+# In a file, the boxes of a level get the pages of this many of its other arrays, whose entries are far smaller.
+BOX_CACHES = 8
 # The narrowest class of a node without ordinary keys.
 NO_CLASS = 255
 # The ``first_segment`` of a node without ordinary keys. Its ``last_segment`` is the negative of this.
@@ -161,7 +163,7 @@ class Tree:
             entries[nodes - 1 :] = np.full(1, empty, dtype)
             return entries
 
-        boxes = self._store.array((2 * self._dim, nodes), dtype, is_transposed=True)
+        boxes = self._store.array((2 * self._dim, nodes), dtype, is_transposed=True, caches=BOX_CACHES)
         boxes[:, nodes - 1 :] = np.full((2 * self._dim, 1), np.inf, dtype)
         level = Level(boxes, self._store.array((nodes,), bool), self._store.array((nodes,), np.int32))
         if self._has_weights:

@@ -43,7 +43,7 @@ class MemoryTable:
     sorting_bytes: int  # the working memory of the sort, beside the terms
     search_resources: Resources
     key_cache_bytes: int  # the pages that each thread keeps of the keys in a file, and of their weights
-    tree_cache_bytes: int  # the same for each array of a tree in a file
+    tree_cache_bytes: int  # the same for each array of a tree in a file; its boxes get a multiple
     mask_room_bytes: int  # what the terms leave to the mask, or to a strip
     min_restoring_bytes: int  # taken from the share of the plan, which has ended by then
     run_bytes: int  # what a run takes in a mask
