@@ -166,6 +166,15 @@ def test_other_masks_and_scores_keep_the_panels(trees, keywords):
     assert not trees
 
 
+@pytest.mark.slow
+def test_the_panels_keep_points_beyond_the_budget_in_stored_order(trees):
+    x = np.random.default_rng(0).random((60_000, 8))
+    mask = cqsa.segments(np.arange(len(x)) // 6000)
+    _, indices = cqsa.top_k(x, x, 1, score=DISTANCE, mask=mask, memory="7MiB", device="cpu")
+    assert np.array_equal(indices[:, 0], np.arange(len(x)))
+    assert not trees
+
+
 def test_points_beyond_the_budget_are_searched_through_files(trees, caplog):
     x = stored(np.random.default_rng(0).random((400_000, 2)))
     [plan] = cqsa.top_k.plan(X, X, 2, score=DISTANCE, mask=OTHERS, memory="6MiB", out="out.h5", device="cpu")
