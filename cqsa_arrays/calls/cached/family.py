@@ -216,8 +216,6 @@ def family_of(
     if len(inputs) != len(member.arrays):  # an argument is unused, or the passes read it in two ways
         return None
 
-    if any(output.dtype.kind in "biu" and output.dtype != np.int64 for output in checked.outputs):
-        return None  # only floats are converted
     if not _is_small(reduction, checked):  # this spares a large call the rest
         return None
     largest_passes = _largest_member(member, passes, inputs, has_mask_object=description.has_mask_object)
