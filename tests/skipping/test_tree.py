@@ -143,6 +143,13 @@ def test_small_and_uneven_calls_search_a_tree(trees, queries, keys):
     assert trees == [0]
 
 
+@pytest.mark.parametrize(("dim", "count", "has_tree"), [(8, 200, False), (8, 10, True), (3, 200, True)])
+def test_long_lists_of_few_queries_in_many_dimensions_keep_the_panels(dim, count, has_tree):
+    q, k = (np.zeros((tokens, dim), "f4") for tokens in (1000, 300_000))
+    [plan] = cqsa.top_k.plan(q, k, count, score=DISTANCE, device="cpu")
+    assert ("k-d tree" in (plan.may_skip or "")) == has_tree
+
+
 def test_a_cached_step_takes_other_points_and_masks(trees, monkeypatch):
     steps, make = [], TreeStep.__init__
     monkeypatch.setattr(TreeStep, "__init__", lambda *arguments: steps.append(make(*arguments)))
