@@ -196,6 +196,20 @@ def test_points_beyond_the_budget_are_searched_through_files(trees, caplog):
     assert_same_bits([each[:200] for each in found], expected)
 
 
+def test_a_full_scratch_disk_costs_only_time_unless_that_is_too_much(trees, monkeypatch, caplog):
+    x = np.random.default_rng(0).random((200_000, 3))
+    call = partial(cqsa.top_k, x[:1000], x, 1, score=DISTANCE, memory="7MiB", device="cpu")
+    monkeypatch.setattr("cqsa_arrays.skipping.inputs.scratch.has_free_space", lambda folder, size_bytes: False)
+    monkeypatch.setattr("cqsa_arrays.calls.advice.skipping_warning.LONG_CALL_S", 0)
+    _, indices = call()
+    assert np.array_equal(indices[:, 0], np.arange(1000))
+    assert not trees
+    assert "has no room" in caplog.text
+    monkeypatch.setattr("cqsa_arrays.calls.skipping.BEARABLE_S", 0)
+    with pytest.raises(cqsa.StorageError, match="no room"):
+        call()
+
+
 def stopped_job(**keywords):
     """Begin a job of three lanes, and compute the first."""
     options = Options(durable=True, lanes=3, max_time=1e-9)
