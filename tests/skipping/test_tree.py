@@ -150,6 +150,22 @@ def test_long_lists_of_few_queries_in_many_dimensions_keep_the_panels(dim, count
     assert ("k-d tree" in (plan.may_skip or "")) == has_tree
 
 
+@pytest.mark.usefixtures("_any_size")
+@pytest.mark.parametrize("out", [None, "out.h5"])
+@pytest.mark.parametrize("kind", ["raster", "patches"])
+def test_rasters_and_patches_with_gaps(trees, monkeypatch, kind, out):
+    rng = np.random.default_rng(0)
+    q, k = rng.random((40, 50, 2)), rng.random((1500, 2))
+    if kind == "patches":
+        q = k = cqsa.patches(np.where(rng.random(3000) < 0.02, np.nan, rng.random(3000)), 5, fill=0.5)
+    expected = cqsa.top_k(q, k, 3, score=DISTANCE, device="cpu", options=ALL_PAIRS)
+    if out:
+        spill(monkeypatch, 100_000, 48)
+    found = cqsa.top_k(q, k, 3, score=DISTANCE, device="cpu", out=out)
+    assert_same_bits([each[...].reshape(expected[0].shape) for each in found], expected)
+    assert len(trees) == 1
+
+
 def test_a_cached_step_takes_other_points_and_masks(trees, monkeypatch):
     steps, make = [], TreeStep.__init__
     monkeypatch.setattr(TreeStep, "__init__", lambda *arguments: steps.append(make(*arguments)))
