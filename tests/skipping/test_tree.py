@@ -16,6 +16,7 @@ from cqsa_arrays.durable import status
 from cqsa_arrays.operations.top_k import tree
 from cqsa_arrays.operations.top_k.tree_step import TreeStep
 from cqsa_arrays.skipping import first_pass, tree_pass
+from cqsa_arrays.skipping.search import paged_tree
 from cqsa_arrays.skipping.search.paged_tree import TreeSizes
 from cqsa_arrays.verification.partial import verify_partial
 
@@ -224,6 +225,22 @@ def test_a_full_scratch_disk_costs_only_time_unless_that_is_too_much(trees, monk
     monkeypatch.setattr("cqsa_arrays.calls.skipping.BEARABLE_S", 0)
     with pytest.raises(cqsa.StorageError, match="no room"):
         call()
+
+
+@pytest.mark.usefixtures("_any_size")
+def test_searches_share_the_pages_of_a_small_cache(monkeypatch):
+    x = np.random.default_rng(0).random((24_000, 5))
+    loads, load = [], tree._Cache.load
+    monkeypatch.setattr(tree._Cache, "load", lambda self, page: loads.append(page) or load(self, page))
+    monkeypatch.setattr(TreeSizes, "caches", lambda self, room_bytes, threads: (1, 8))
+    spill(monkeypatch, 1 << 20, 48)
+    counts = []
+    for searches in (paged_tree.MAX_SEARCHES, 1):
+        monkeypatch.setattr(paged_tree, "MAX_SEARCHES", searches)
+        found = cqsa.top_k(x[:3000], x, 8, score=DISTANCE, device="cpu", options=Options(cover="rectangular"))
+        assert_same_bits(found, cqsa.top_k(x[:3000], x, 8, score=DISTANCE, device="cpu"))
+        counts.append(len(loads) - sum(counts))
+    assert counts[0] < 0.7 * counts[1]
 
 
 def stopped_job(**keywords):
