@@ -44,6 +44,8 @@ from .member import Member
 # The entries of one loop, and of all. A full cache is emptied.
 MAX_STEPS = 64
 MAX_CALLS = 1024
+# Calls that differ only in their score or count get this many families at once. A further value must come twice.
+MAX_SWEPT_FAMILIES = 4
 # The caches of plans share the tables of a mask or bias. If these are larger, those caches are cleared when it ends.
 MAX_SHARED_TABLE_BYTES = 256 << 10
 
@@ -126,7 +128,7 @@ class _Entry(NamedTuple):
 
 
 # The entries of each loop: calls by their ``StepKey``, results of ``cached_check``, the copies of ``detached``,
-# and under _LOOP what calls share. The key of a family has only the entry _FAMILY, which may hold None.
+# and under _LOOP what calls share. The key of a family has at most the entry _FAMILY, which may hold None.
 _CALLS: dict[Hashable, dict[Hashable, _Entry]] = {}
 _LOOP = "loop"
 _FAMILY = "family"
@@ -144,8 +146,25 @@ def run_family(member: Member) -> dict[str, Any] | None:
 
 
 def may_begin_family(member: Member | None) -> bool:
-    """Whether no call with the key of ``member`` is known. It then needs the checks, of which a family is made."""
-    return member is not None and member.key not in _CALLS
+    """Whether the key of ``member`` has no entry yet. It then needs the checks, of which a family is made."""
+    return member is not None and not _CALLS.get(member.key)
+
+
+def _may_recur(member: Member) -> bool:
+    """Note ``member`` with an empty entry. Return False if its score or count is new, and like calls have had many.
+
+    A search for a bandwidth has a new score in each call. Its families would take time to make, and never serve.
+    """
+    sweep = member.key_of_sweep
+    if sweep == member.key or member.key in _CALLS:
+        return True
+    _make_room()
+    _CALLS.setdefault(member.key, {})
+    for number in range(MAX_SWEPT_FAMILIES):
+        if (sweep, number) not in _CALLS:
+            _CALLS[sweep, number] = {}
+            return True
+    return False
 
 
 def run_cached(request: Request, description: CallDescription) -> dict[str, Any] | None:
@@ -259,6 +278,8 @@ def remember(
     member: Member | None,
 ) -> None:  # fmt: skip
     """Keep a ``call`` whose ``sources`` can be made again from the arrays of a description."""
+    if member is not None and not _may_recur(member):
+        return
     first = passes[0]
     inputs = cached_inputs(sources, description.arrays)
     if inputs is None or (call.has_tree and first.inputs.masks):  # that step refers to the arrays of its mask

@@ -137,6 +137,8 @@ class Family:
             if self.copied and not self._add_copies(inputs, attention):
                 return None
             is_in_doubt = self.reads_points and not self.kernel.has_moderate_points(inputs)
+            if is_in_doubt and np.isnan(inputs["q"]).any():  # the kernel would give up, but only after its work
+                return None
             if is_in_doubt and needs_other_plan(self.request, attention.score, self.inputs, arrays):
                 return None
             results = self._launch(member, attention, inputs)

@@ -33,6 +33,8 @@ from .call_key import TOKEN_MAJOR_LAYOUTS, VALUE_TYPES, out_keys
 # Masks and biases by distance are objects, which count only by their class.
 _TENSOR, _VALUE, _OBJECT, _OPTIONS, _OTHER = range(5)
 _VECTORS = frozenset(("q", "k", "v", "grad_output"))
+# A loop may try a new value of these in each call.
+_SWEPT_PARAMETERS = ("scale",), ("softcap",), ("score",), ("count",)
 _INPUT_OF_PAIRS = {"mask": MASKS[0], "bias": "bias"}
 
 
@@ -40,7 +42,7 @@ _INPUT_OF_PAIRS = {"mask": MASKS[0], "bias": "bias"}
 class Member:
     """A call on the host: the ``key`` of its family, and all in which it may differ from other members."""
 
-    key: Hashable
+    key: tuple[Hashable, ...]
     given: Mapping[str, Any]
     # As NumPy arrays, by the names of their inputs.
     arrays: dict[str, np.ndarray]
@@ -48,6 +50,11 @@ class Member:
     keys: int
     # A family sets it, if the result records how the call has scored its pairs.
     scoring: Scoring | None = None
+
+    @property
+    def key_of_sweep(self) -> Hashable:
+        """The ``key`` without the score and the ``count`` of ``top_k``."""
+        return tuple([part for part in self.key if type(part) is not tuple or part[:1] not in _SWEPT_PARAMETERS])
 
 
 @lru_cache

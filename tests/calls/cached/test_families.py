@@ -16,7 +16,7 @@ from cqsa_arrays.calls import run
 from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.calls.cached.family import Family
 from cqsa_arrays.operations.attention import family as attention_family
-from cqsa_arrays.operations.top_k.cpu import MAX_SINGLE_ROWS
+from cqsa_arrays.operations.top_k.cpu import MAX_SINGLE_ROWS, SearchLaunch
 from cqsa_arrays.operations.top_k.magnitudes import ModerateRange, needs_float64
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import HostSource, Layout
@@ -208,6 +208,36 @@ def test_the_launches_of_a_family_are_bounded(monkeypatch) -> None:
         cqsa.attention(*qkv(rows, 40))
     [family] = families()
     assert 0 < len(family.kernel._launches) <= 4
+
+
+SWEEPS = {
+    "scale": lambda number: cqsa.attention(Q, K, V, scale=number),
+    "softcap": lambda number: cqsa.attention(Q, K, V, softcap=number),
+    "bandwidth": lambda number: cqsa.attention(Q, K, V, score=cqsa.gaussian(number)),
+    "count": lambda number: cqsa.top_k(Q, K, number),
+}
+
+
+@pytest.mark.parametrize("name", SWEEPS)
+def test_a_number_that_changes_in_each_call_gets_few_families(name, checks) -> None:
+    call = SWEEPS[name]
+    with mock.patch.object(call_cache, "family_of", wraps=call_cache.family_of) as made:
+        for number in range(1, 11):
+            call(number)
+        assert made.call_count == call_cache.MAX_SWEPT_FAMILIES
+        for _ in range(3):
+            call(10)
+    assert made.call_count == call_cache.MAX_SWEPT_FAMILIES + 1
+    assert checks.call_count == 11
+
+
+def test_a_query_of_nan_is_searched_once() -> None:
+    q = Q.copy()
+    q[0, 0, 0] = np.nan
+    expected = described(cqsa.top_k(q, K, 3))
+    with mock.patch.object(SearchLaunch, "run", autospec=True, side_effect=SearchLaunch.run) as launches:
+        assert described(cqsa.top_k(q, K, 3)) == expected
+    assert launches.call_count == 1
 
 
 def test_the_members_of_top_k_share_their_code() -> None:
