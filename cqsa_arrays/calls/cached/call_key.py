@@ -147,7 +147,7 @@ def describe_call(request: Request) -> CallDescription | None:
         return None
 
     has_points = request.score is not None and "q" in arrays and "k" in arrays
-    loop = (
+    loop: tuple[Any, ...] = (
         reduction.without_offset(),
         settings,
         setting_types,
@@ -182,7 +182,7 @@ def _described_arrays(
     Such arrays have no labels, so those of a mask or score cannot affect the call.
     """
     arrays = {}
-    array_keys = []
+    array_keys: list[Any] = []
     keys = 0
     for name, argument in arguments.items():
         array = given = argument.given

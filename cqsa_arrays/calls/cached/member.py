@@ -58,7 +58,7 @@ class Member:
 
 
 @lru_cache
-def _kind_of(cls: type) -> int:
+def _kind_of(cls: Any) -> int:
     if cls in VALUE_TYPES:
         return _VALUE
     if issubclass(cls, (Mask, DistanceBias)):
@@ -81,7 +81,7 @@ def describe_member(
     arrays = {}
     rows = keys = 0
     for name, value in given.items():
-        cls = type(value)
+        cls: type = type(value)
         if name == "out":
             key.append((name, cls))
             continue
