@@ -69,7 +69,8 @@ def drawn_points(rng, shape, dtype):
     x = np.stack([cloud(kind, rng, tokens, dim, dtype) for _ in np.ndindex(*heads)]).reshape(shape)
     for number in (np.inf, -np.inf, np.nan, np.finfo(dtype).max / 3):
         if rng.random() < 0.2:
-            x[rng.random(shape) < rng.choice([0.002, 0.1])] = number
+            most = 0.01 if np.isfinite(number) else 0.1  # a call is refused if its typical scores overflow
+            x[rng.random(shape) < rng.choice([0.002, most])] = number
     return x
 
 
