@@ -183,8 +183,9 @@ def test_a_cached_step_takes_other_points_and_masks(trees, monkeypatch):
 
 @pytest.mark.parametrize(
     "keywords",
-    [{"causal": True}, {"bias": np.zeros(5000, "f4")}, {"score": lambda squared_distance: -squared_distance}], ids=str
-)  # fmt: skip
+    [{"causal": True}, {"bias": np.zeros(5000, "f4")}, {"score": lambda squared_distance: -squared_distance}],
+    ids=["causal", "bias", "function"],
+)
 def test_other_masks_and_scores_keep_the_panels(trees, keywords):
     x = np.random.default_rng(0).random((5000, 3), "f4")
     cqsa.top_k(x, x, 2, **{"score": DISTANCE} | keywords, device="cpu")
