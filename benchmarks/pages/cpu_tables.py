@@ -119,15 +119,9 @@ def skipping_beside_trees() -> str:
         "density of 200,000 points, D = 2, h = 0.001": "Gaussian density, 200,000 points in 2-D, bandwidth 0.001",
     }
     epanechnikov = {"Epanechnikov density, h = 0.005": "Epanechnikov density, 100,000 points in 2-D, bandwidth 0.005"}
-    neighbours = {
-        "10 neighbours, 200,000 points in 30 clusters and outliers, D = 3": (
-            "10 nearest neighbours, 200,000 points in 3-D, in 30 clusters with outliers"
-        ),
-    }
     rows = [
         *compared("skipping", "scikit-learn `KernelDensity`", gaussian),
         *compared("skipping_data", "scikit-learn `KernelDensity`", epanechnikov),
-        *compared("skipping", "SciPy `KDTree`", neighbours),
     ]
     return table(BESIDE_OTHERS, rows)
 

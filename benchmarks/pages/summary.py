@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import geometric_mean
+
 from benchmarks.pages.file_tables import finished_job
 from benchmarks.pages.gpu_tables import (
     calls_below,
@@ -13,6 +15,7 @@ from benchmarks.pages.gpu_tables import (
     worst_speed,
 )
 from benchmarks.pages.markup import Row, duration, grid, speed, table
+from benchmarks.pages.point_tables import NEIGHBOUR_CASES, runs_of, speed_over_trees
 from benchmarks.pages.stored import REFERENCE, find, hardware, is_like_reference, load, processor
 
 DIM = 64
@@ -72,6 +75,7 @@ def headline() -> str:
     volume = finished_job("billion_voxels", "clean.h5")
     window = finished_job("billion_finished", "window.h5")
     reading = find("billion_finished", step="plain reading of x.h5")
+    search = runs_of("neighbours_large")
     density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
     causal = find("large_calls_cpu", call="4096 tokens, causal, float32")
     drawn = find("drawn_calls", kind="all")
@@ -109,6 +113,20 @@ def headline() -> str:
             f"{WINDOW_JOB}, killed and resumed, in {window.peak_mib} MiB of RAM",
             duration(window.seconds, 2),
             f"only reading: {duration(reading['s'], 2)}",
+        ),
+        headline_row(
+            "neighbours_large",
+            "8 nearest neighbours of 10⁸ points in 3-D, from HDF5 to HDF5 on one thread, killed and resumed, "
+            f"in {max(run['peak MiB'] for run in search)} MiB of RAM",
+            duration(sum(run["wall s"] for run in search), 2),
+            "-",
+        ),
+        headline_row(
+            "neighbours",
+            f"Nearest neighbours in {len(NEIGHBOUR_CASES)} cases of 2 to 5 dimensions, one thread",
+            "-",
+            f"on average {speed_over_trees(geometric_mean):.1f} times as fast as the fastest k-d tree; "
+            f"worst: {speed_over_trees(min):.1f}",
         ),
         headline_row(
             "skipping",
