@@ -185,11 +185,10 @@ def _described_arrays(
     array_keys: list[Any] = []
     keys = 0
     for name, argument in arguments.items():
-        array = given = argument.given
-        if type(given) is not np.ndarray:
-            if not is_plain(given):
-                return None
-            array = as_array(given, argument.role)
+        given = argument.given
+        if not is_plain(given):
+            return None
+        array = as_array(given, argument.role)
         shape = array.shape
         if not shape or argument.positions or (keys_may_grow and argument.layout is not None):
             return None
