@@ -17,6 +17,7 @@ from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
 from importlib.util import resolve_name
+from types import ModuleType
 from typing import Any
 
 from .compile_time import compiling
@@ -57,10 +58,13 @@ class LazyModule:
 
     def __init__(self, name: str, package: str | None = None) -> None:
         self._name = resolve_name(name, package)
+        self._imported: ModuleType | None = None
 
     def __getattr__(self, attribute: str) -> Any:
         if attribute.startswith("__"):  # doctest and inspect probe all globals of a module
             raise AttributeError(attribute)
-        preload(self._name)
-        module = sys.modules.get(self._name) or import_module(self._name)  # like a statement, it notices a removal
-        return getattr(module, attribute)
+        # Another module in ``sys.modules`` may be half imported. ``import_module`` waits for it.
+        if self._imported is None or self._imported is not sys.modules.get(self._name):
+            preload(self._name)
+            self._imported = import_module(self._name)
+        return getattr(self._imported, attribute)
