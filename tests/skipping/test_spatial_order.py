@@ -30,7 +30,10 @@ def plain_order(points, tokens, start, size, cell, factors):
         return tokens
     left_count = max(0, size // 2 - start % size)
     sample = points[tokens[sample_places(len(tokens))]].astype(np.float64)
-    axis = np.argmax(np.ptp(sample, axis=0) * factors)
+    widths = np.ptp(sample, axis=0) * factors
+    if cell == 12 and size > spatial_order.MAX_CUBIC_NODE:
+        widths[0] *= 16
+    axis = np.argmax(widths)
     ascending = tokens[np.argsort(points[tokens, axis], kind="stable")]
     left = plain_order(points, np.sort(ascending[:left_count]), start, size // 2, cell, factors)
     right = plain_order(points, np.sort(ascending[left_count:]), start + left_count, size // 2, cell, factors)
@@ -70,8 +73,9 @@ def check_drawn_case(seed, make_sorter):
 
 
 @pytest.fixture(autouse=True)
-def _small_nodes_are_shared(monkeypatch):
+def _small_nodes_count_as_large(monkeypatch):
     monkeypatch.setattr(spatial_order, "MIN_SHARED_NODE", 100)
+    monkeypatch.setattr(spatial_order, "MAX_CUBIC_NODE", 200)
 
 
 @pytest.mark.parametrize("seed", range(36))

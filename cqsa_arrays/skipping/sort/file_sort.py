@@ -30,6 +30,7 @@ from .spatial_order import (
     sample_places,
     select,
     sort_in_space,
+    split_factors,
     widest_axes,
 )
 
@@ -153,10 +154,11 @@ class FileSorter:
         """Split a ``node`` into the other file, and return its halves."""
         source, target = (spare, self._result) if node.is_in_spare else (self._result, spare)
         points, tokens = source.part(node.places)
-        halves = node.in_tree.split_at_multiples(node_size(node.in_tree, self._task.cell) // 2)
+        size = node_size(node.in_tree, self._task.cell)
+        halves = node.in_tree.split_at_multiples(size // 2)
         left_count = len(halves[0])
         sample = flipped(np.concatenate([points[place : place + 1] for place in sample_places(len(points)).tolist()]))
-        [axis] = widest_axes(sample.T[:, None], self._task.factors)
+        [axis] = widest_axes(sample.T[:, None], split_factors(self._task.factors, size, self._task.cell))
 
         def read_keys() -> Iterator[np.ndarray]:
             return (_keys(points[some.slice], axis) for some in self._blocks(len(points)))
