@@ -192,6 +192,13 @@ def test_other_masks_and_scores_keep_the_panels(trees, keywords):
     assert not trees
 
 
+@pytest.mark.parametrize(("queries", "dim", "has_tree"), [(800, 2, True), (800, 8, False), (3000, 8, True)])
+def test_more_queries_must_repay_the_sort_of_longer_keys_in_files(queries, dim, has_tree):
+    x = stored(np.random.default_rng(0).random((300_000, dim), "f4"))
+    [plan] = cqsa.top_k.plan(x[:queries], X, 8, score=DISTANCE, memory="8MiB", device="cpu")
+    assert ("k-d tree" in (plan.may_skip or "")) == has_tree
+
+
 @pytest.mark.slow
 def test_the_panels_keep_points_beyond_the_budget_in_stored_order(trees):
     x = np.random.default_rng(0).random((60_000, 8))
