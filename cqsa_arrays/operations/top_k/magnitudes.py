@@ -37,8 +37,13 @@ MIN_DOUBLE_EXPONENT = _DOUBLE.minexp - _DOUBLE.nmant + _SINGLE.nmant
 
 def needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
     """Whether typical scores overflow or underflow in float32. Raises ArgumentError if most do so in float64."""
-    if _always_fits_float32(inputs, score):
+    if _always_fits_float32(inputs, score) or _are_moderate(inputs, score):
         return False
+    return sample_needs_float64(inputs, score, is_masked=is_masked)
+
+
+def sample_needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
+    """Answer ``needs_float64`` from a sample of pairs."""
     _, _, keys, dim = inputs.k.shape
     exponents = _exponents(inputs, score, is_masked)
     # For each sampled block: log2 of the smallest scores that matter, and of a typical term.
@@ -78,13 +83,26 @@ class ModerateRange(NamedTuple):
 
     def holds(self, array: np.ndarray) -> bool:
         """Whether ``array`` is small, and has only such elements. This is quicker than its sample."""
-        if array.size > MAX_SCANNED_ELEMENTS:
+        if not 0 < array.size <= MAX_SCANNED_ELEMENTS:
             return False
         sizes = abs(array)
         # These find NaN too, in a fifth of the time of ``min`` and ``max``.
         if not sizes.item(sizes.argmax()) <= self.most:
             return False
         return bool(sizes.item(sizes.argmin()) >= self.least or not sizes[sizes < np.float64(self.least)].any())
+
+
+def _are_moderate(inputs: Inputs, score: Score) -> bool:
+    """Whether q and k are small arrays in memory, whose scores their own type can hold."""
+    q = inputs.q
+    k = inputs.k
+    if type(q) is not HostSource or type(k) is not HostSource:
+        return False
+    if q.dtype != k.dtype or q.dtype not in (_SINGLE.dtype, _DOUBLE.dtype):
+        return False
+    _, _, keys, dim = k.shape
+    moderate = ModerateRange.of(score, q.dtype.name, keys, dim)
+    return moderate.holds(k.array) and moderate.holds(q.array)
 
 
 def _always_fits_float32(inputs: Inputs, score: Score) -> bool:

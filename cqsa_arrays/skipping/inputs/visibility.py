@@ -53,9 +53,12 @@ class Shown(NamedTuple):
         """Return which of the ``tokens`` are shown."""
         # Hidden and shown stretches alternate between the edges, beginning with a hidden one.
         runs = self.runs[self.runs[:, 1].searchsorted(tokens.start) : self.runs[:, 0].searchsorted(tokens.stop)]
-        edges = runs.ravel().clip(tokens.start, tokens.stop)
-        lengths = np.diff(edges, prepend=tokens.start, append=tokens.stop)
-        shown = np.repeat(np.arange(len(lengths)) % 2 == 1, lengths)
+        edges = np.concatenate(([tokens.start], runs.ravel(), [tokens.stop]))
+        edges[1] = max(edges[1], tokens.start)  # only the first and the last run can reach beyond the tokens
+        edges[-2] = min(edges[-2], tokens.stop)
+        is_run = np.zeros(len(edges) - 1, bool)
+        is_run[1::2] = True
+        shown = is_run.repeat(edges[1:] - edges[:-1])
         return shown if self.flags is None else shown & self.flags[tokens.slice]
 
 
