@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from ..scoring.ranges import Range
+from .accounting import fitted
 from .errors import NoRoomToSkip, NoSkipping
 from .first_pass import SAMPLE_POINTS, FirstPass
 from .inputs.reading import Side, read_block
@@ -104,6 +105,8 @@ def lacking_bytes(first: FirstPass, coarse: Verdict | None = None) -> int:
     while room_bytes < MAX_ROOM_BYTES:
         room_bytes = int(room_bytes * BUDGET_STEP)
         larger = replace(first, room_bytes=room_bytes)
+        if first.keys.tables is not None:
+            larger = larger.with_tables(fitted(first.keys.tables, room_bytes))
         if larger.has_ample_room() and (coarse is None or _keeps_leaves(larger, coarse)):
             break
     return room_bytes - first.room_bytes + unknown_bytes

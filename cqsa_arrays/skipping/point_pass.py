@@ -243,6 +243,7 @@ class PointPass(FirstPass):
             leaf=self._first_leaf(sortability, sorts=sorts),
             probes=sorts and self._can_afford_probes,
             by_segments=sorts and sortability.segments is not None,
+            fewer_bins=0 if self.keys.tables is None else self.keys.tables.fewer_bins,
         )
 
     def _settings_of(self, stored: Mapping[str, Any]) -> Settings | None:
@@ -285,6 +286,8 @@ class PointPass(FirstPass):
         # The file is missing or damaged, so search again. The gaps of earlier versions did not depend on the values.
         goes_by_values = stored.get("version") in range(FIRST_VERSION_WITH_VALUES, VERSION + 1)
         first = self.with_values(self.values()) if goes_by_values else self
+        if first.keys.tables is not None:
+            first = first.with_tables(replace(first.keys.tables, fewer_bins=settings.fewer_bins))
         return first._search(settings).repeated_verdict(strip_rows)
 
     def leaner(self, verdict: Verdict, free_bytes: int, *, is_begun: bool) -> PointPass | None:

@@ -86,7 +86,7 @@ class PointVerdict:
             mask_bytes = live.size_bytes + FOUND_RUN_BYTES * held_runs(self.runs)
         verdict = Verdict(
             settings.method, settings.parameters, asked, live, findings.checksum, findings=findings,
-            strip_rows=self.strip_rows,
+            strip_rows=self.strip_rows, fewer_bins=settings.fewer_bins,
         )  # fmt: skip
         if order is None:  # in stored order, the caller's conditions still apply
             return replace(verdict, live=self.mask.visibility.within(live), held_bytes=mask_bytes)

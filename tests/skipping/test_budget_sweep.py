@@ -15,7 +15,7 @@ from cqsa_arrays.skipping.search.strips import HeadStrips
 
 MIB = 1 << 20
 FLOOR_BYTES = 6 * MIB
-# The bounds of two tables need more.
+# Below this, the bounds of two tables are coarser, and leave more pairs.
 FLOOR_OF_TWO_TABLES_BYTES = 10 * MIB
 # On average, a strip has at least the rows whose keys take this much.
 STRIP_BYTES = 24 << 10
@@ -158,6 +158,25 @@ def test_a_sweep_with_radii(outcome_of, seed):
 
 
 @pytest.mark.slow
+def test_two_tables_sort_from_the_floor_on(outcome_of, tmp_path):
+    rng = np.random.default_rng(0)
+    x = (rng.random((300_000, 2)) * 548).astype("float32")
+    h = cqsa.table(4 * 10 ** -rng.random(len(x)))
+
+    def score(squared_distance, query, key):
+        return np.log(np.maximum(1 - squared_distance / ((h[query] + h[key]) / 2) ** 2, 0))
+
+    call = Call("log_sum_exp", (x, x), {"score": score})
+    ample = outcome_of(call, 1 << 30, 1)
+    for memory in (FLOOR_BYTES, 12 * MIB):
+        [plan] = cqsa.log_sum_exp.plan(x, x, score=score, device="cpu", memory=memory, out=tmp_path / "planned.h5")
+        assert "sorted in space" in plan.may_skip  # all pairs would take minutes
+        tight = outcome_of(call, memory, 2)
+        assert tight.pairs < 1.5 * ample.pairs
+        np.testing.assert_allclose(tight.result, ample.result, atol=1e-5)
+
+
+@pytest.mark.slow
 def test_threads_that_barely_fit_leave_long_tiles_and_the_same_bits(outcome_of):
     rng = np.random.default_rng(0)
     x = (rng.random((150_000, 2)) * 387).astype("float32")
@@ -189,7 +208,7 @@ def peak_bytes_with_radii(seed, memory, threads, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "mib", "threads"), [(1, 6, 1)])
+@pytest.mark.parametrize(("seed", "mib", "threads"), [(1, 6, 1), (2, 6, 1), (2, 12, 8)])
 def test_the_peak_with_radii_is_within_the_budget(tmp_path, seed, mib, threads):
     cache_kernels()
     assert in_fresh_process(peak_bytes_with_radii, seed, mib * MIB, threads, str(tmp_path)) <= mib * MIB

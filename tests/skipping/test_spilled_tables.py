@@ -13,6 +13,7 @@ from support.cases.skipping_cases import RADIUS_FORMULAS, cloud, dense_scores, r
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.durable import JobFolder, require_job
 from cqsa_arrays.skipping import accounting, first_pass
 from cqsa_arrays.skipping.inputs.file_arrays import FileArray
 from cqsa_arrays.verification.partial import verify_partial
@@ -145,7 +146,7 @@ h = cqsa.table(np.load("h.npy"))
 def score(squared_distance, query, key):
     return np.log(np.maximum(1 - squared_distance / (h[query] * h[key]), 0))
 options = cqsa.Options(checkpoint=1e-9, durable=True)
-cqsa.log_sum_exp("x.npy", "x.npy", score=score, device="cpu", memory="14MiB", out=sys.argv[1], options=options)
+cqsa.log_sum_exp("x.npy", "x.npy", score=score, device="cpu", memory="8MiB", out=sys.argv[1], options=options)
 """
 
 
@@ -155,15 +156,20 @@ def test_a_killed_job_resumes_with_the_same_bits_in_any_budget(tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     rng = np.random.default_rng(0)
     np.save("x.npy", rng.random((400_000, 2), "float32"))
-    np.save("h.npy", rng.uniform(0.003, 0.004, 400_000))
+    np.save("h.npy", rng.uniform(0.002, 0.004, 400_000))
     subprocess.run([sys.executable, "-c", JOB, "unbroken.h5"], check=True)
     assert subprocess.run([sys.executable, "-c", JOB, "killed.h5"], check=False).returncode == -signal.SIGKILL
     assert 0 < cqsa.status("killed.h5").done_pairs < cqsa.status("killed.h5").pairs
     assert verify_partial("killed.h5", rows=4).passed
+    folder = JobFolder("killed.h5")
+    record = require_job(folder)
+    assert record.problem["skipping"]["bins"]  # a new search in an ample budget would have more
     shutil.copytree("killed.h5.job", "saved")
     with h5py.File("unbroken.h5") as unbroken:
         expected = unbroken["lse"][...]
-    for memory in ("14MiB", "1GiB"):
+    for memory, searches_again in (("8MiB", False), ("1GiB", False), ("1GiB", True)):
+        if searches_again:
+            os.remove(record.paths(folder).findings)
         np.testing.assert_array_equal(cqsa.resume("killed.h5", memory=memory)[...], expected)
         assert cqsa.verify("killed.h5", rows=4).passed
         os.remove("killed.h5")

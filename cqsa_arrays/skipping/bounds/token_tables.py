@@ -34,6 +34,8 @@ MIN_BINS, MAX_BINS = 48, 192
 # With two tables, each pair of bins needs bounds. There is one pair for this many tokens, within these limits.
 TOKENS_PER_PAIR = 1024
 MIN_BINS_OF_TWO, MAX_BINS_OF_TWO = 16, 40
+# A small budget may leave as few as this.
+FEWEST_BINS = 8
 # Classes are numbered by the distance at which their scores have fallen by this much, which is a usual gap.
 USUAL_GAP = 45
 # The bounds of a pair of bins are loose if they differ by more than this.
@@ -107,6 +109,7 @@ class TokenTables:
     then estimates the squared distance of the k-th neighbour, and the bounds are tight around it.
 
     If it ``keeps_classes``, they take a byte for each entry. Otherwise each is found again whenever it is needed.
+    Each table has ``fewer_bins`` than usual if that is not 0. The bounds are then smaller, and leave more pairs.
     """
 
     score: Score
@@ -114,6 +117,7 @@ class TokenTables:
     rounding: DistanceRounding
     neighbour_square: Callable[[], float] | None = None
     keeps_classes: bool = True
+    fewer_bins: int = 0
 
     @classmethod
     def of(
@@ -134,6 +138,13 @@ class TokenTables:
         # Of the bins that are kept for special values, most are empty.
         pairs = math.prod(len(edges_of(table.numbers, self._bin_count)) - 2 for table in self.tables.values())
         return self.entries * self.keeps_classes + 4 * 8 * MAX_PIECES * pairs
+
+    def within(self, size_bytes: int) -> TokenTables:
+        """Return the tables with so few bins that they take at most ``size_bytes``, or else with the fewest."""
+        tables = self
+        while tables.size_bytes > size_bytes and tables._bin_count > FEWEST_BINS:
+            tables = replace(tables, fewer_bins=max(tables._bin_count * 7 // 8, FEWEST_BINS))
+        return tables
 
     @lazy_attribute
     def table_bytes(self) -> int:
@@ -177,6 +188,8 @@ class TokenTables:
 
     @property
     def _bin_count(self) -> int:
+        if self.fewer_bins:
+            return self.fewer_bins
         if len(self.tables) == 1:
             return min(max(self.entries // TOKENS_PER_BIN, MIN_BINS), MAX_BINS)
         return min(max(math.isqrt(self.entries // TOKENS_PER_PAIR), MIN_BINS_OF_TWO), MAX_BINS_OF_TWO)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from ..bounds.token_tables import FEWEST_BINS, MAX_BINS
 from ..sort.sort_inputs import MAX_TOKENS
 from ..sort.spatial_order import CELL
 from .head_search import PROBES
@@ -46,13 +47,14 @@ class Settings(NamedTuple):
 
     ``sorts``: the points are sorted in space. ``leaf``: the number of queries that share a search. ``probes``: a query
     finds its floor by measuring single keys, not boxes. ``by_segments``: the points are sorted by their segments,
-    which a small budget may rule out.
+    which a small budget may rule out. ``fewer_bins``: what such a budget leaves to ``TokenTables``.
     """
 
     sorts: bool
     leaf: int
     probes: bool
     by_segments: bool = False
+    fewer_bins: int = 0
 
     @classmethod
     def from_record(cls, stored: Mapping[str, Any]) -> Settings | None:
@@ -62,7 +64,10 @@ class Settings(NamedTuple):
         is_known = (stored.get("method"), *probes) in ((SORTED, PROBES), (SORTED,), (STORED,))
         if not (is_known and CPU_LEAF // 2 <= leaf <= CPU_LEAF * MAX_TOKENS):
             return None
-        return cls(stored["method"] == SORTED, leaf, bool(probes), by_segments)
+        fewer_bins = stored.get("bins", 0)
+        if type(fewer_bins) is not int or fewer_bins not in (0, *range(FEWEST_BINS, MAX_BINS)):
+            return None
+        return cls(stored["method"] == SORTED, leaf, bool(probes), by_segments, fewer_bins)
 
     @property
     def method(self) -> str:
