@@ -32,7 +32,7 @@ def plain_order(points, tokens, start, size, cell, factors):
     sample = points[tokens[sample_places(len(tokens))]].astype(np.float64)
     widths = np.ptp(sample, axis=0) * factors
     if cell == 12 and size > spatial_order.MAX_CUBIC_NODE:
-        widths[0] *= 16
+        widths[0] *= 16 if len(factors) <= 3 else 4
     axis = np.argmax(widths)
     ascending = tokens[np.argsort(points[tokens, axis], kind="stable")]
     left = plain_order(points, np.sort(ascending[:left_count]), start, size // 2, cell, factors)
@@ -133,3 +133,17 @@ def test_the_cells_of_a_lattice_in_scan_order_are_compact():
     points = np.argwhere(np.ones((192, 192))).astype("f4")
     sort_points(points, np.arange(len(points), dtype=np.int32), np.ones(2), 12, Resources(1, 1 << 16))
     assert np.ptp(points.reshape(-1, 12, 2), axis=1).max() <= 5
+
+
+@pytest.mark.parametrize("dim", [2, 3, 4, 6, 8])
+def test_the_cells_below_slabs_are_as_compact_as_without(dim, monkeypatch):
+    monkeypatch.undo()
+
+    def mean_diagonal():
+        points = np.random.default_rng(0).random((12 << 15, dim), "f4")
+        sort_points(points, np.arange(len(points), dtype=np.int32), np.ones(dim), 12, Resources(1, 1 << 16))
+        return np.linalg.norm(np.ptp(points.reshape(-1, 48, dim), axis=1), axis=1).mean()
+
+    with_slabs = mean_diagonal()
+    monkeypatch.setattr(spatial_order, "SLAB_STRETCH", 1)
+    assert with_slabs < 1.03 * mean_diagonal()
