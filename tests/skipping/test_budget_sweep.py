@@ -16,7 +16,7 @@ from cqsa_arrays.skipping.search.strips import HeadStrips
 MIB = 1 << 20
 FLOOR_BYTES = 6 * MIB
 # Below this, the bounds of two tables are coarser, and leave more pairs.
-FLOOR_OF_TWO_TABLES_BYTES = 10 * MIB
+FLOOR_OF_TWO_TABLES_BYTES = 12 * MIB
 # On average, a strip has at least the rows whose keys take this much.
 STRIP_BYTES = 24 << 10
 
