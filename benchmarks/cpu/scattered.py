@@ -4,8 +4,8 @@ The benchmarks page shows the results of these arguments, stored by ``--json ben
 
     scattered           --points 1e7 --memory 64MiB --kdtree
     scattered_large     --points 1e8 --memory 256MiB
-    scattered_killed    --points 536870912 --dim 2 --memory 1GiB --kill
-    neighbours_job      --neighbours 8 --points 1e7 --memory 64MiB --kill --kdtree
+    scattered_killed    --points 1e7 --dim 2 --memory 64MiB --kill
+    neighbours_job      --neighbours 8 --points 1e7 --memory 64MiB --kill
     neighbours_large    --neighbours 8 --points 1e8 --memory 256MiB --kill
 
 The points are float32, in random order: 64 Gaussian clusters, and 10 % of uniform background. They are both the queries

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from statistics import geometric_mean
 
+from benchmarks.pages.check_tables import time_over_numpy
 from benchmarks.pages.file_tables import finished_job
 from benchmarks.pages.gpu_tables import (
     calls_below,
@@ -60,8 +61,7 @@ def estimates() -> str:
 def headline_row(result: str, task: str, time: str, comparison: str) -> tuple[str, ...]:
     """Return a row of the README's table, with the hardware of its stored result."""
     stored = load(result)
-    machine = stored["machine"]
-    device = hardware(result).removeprefix("NVIDIA ") if "gpu" in stored else f"{machine['cores']} cores"
+    device = hardware(result).removeprefix("NVIDIA ")
     if "gpu" in stored and "file_system" in stored:  # the time of a job on files depends on the host
         device += f", {processor(result)}"
     if stored.get("file_system") == "tmpfs":
@@ -81,6 +81,8 @@ def headline() -> str:
     drawn = find("drawn_calls", kind="all")
     decoding = find("calls_cpu", call="decoding: one more key each call, from 512")
     decoding_is_slower = decoding["ours, ms"] > decoding["torch, ms"]
+    compare_time, _ = time_over_numpy("compare")
+    verify_time, _ = time_over_numpy("verify")
     gradients = find("gpu_backward", call="gradients, bfloat16, D = 128, N = 32768")
     rows = [
         headline_row(
@@ -146,6 +148,13 @@ def headline() -> str:
             "-",
             f"median {drawn['median']:.1f} times as fast as the better of PyTorch and NumPy; "
             f"under half as fast in {100 * drawn['slow calls'] / drawn['calls']:.0f} % of calls",
+        ),
+        headline_row(
+            "checking",
+            "Checking drawn results in files, one core",
+            "-",
+            f"on average, `verify` takes {verify_time} times as long as NumPy without error bounds, "
+            f"and `compare` {compare_time} times as long as its largest difference",
         ),
         headline_row(
             "calls_cpu",
