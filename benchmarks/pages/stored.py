@@ -68,5 +68,7 @@ def processor(result: str) -> str:
 
 
 def is_like_reference(result: str) -> bool:
-    """Whether a result has the commit and the hardware that the page states at its top."""
-    return load(result)["commit"] == load(REFERENCE)["commit"] and hardware(result) == hardware(REFERENCE)
+    """Whether a result has the commit, the date and the hardware that the page states at its top."""
+    stored, reference = load(result), load(REFERENCE)
+    same_run = all(stored[field] == reference[field] for field in ("commit", "date"))
+    return same_run and hardware(result) == hardware(REFERENCE)
