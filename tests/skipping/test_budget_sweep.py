@@ -182,7 +182,7 @@ def test_threads_that_barely_fit_leave_long_tiles_and_the_same_bits(outcome_of):
     x = (rng.random((150_000, 2)) * 387).astype("float32")
     call = Call("attention", (x, x, rng.standard_normal((len(x), 1), "float32")), {"score": cqsa.gaussian(0.3)})
     ample = outcome_of(call, 1 << 30, 1)
-    for mib in (10, 15.5):
+    for mib in np.arange(10.5, 15.5, 0.5):  # a further thread just fits in some of these
         tight = outcome_of(call, int(mib * MIB), 8)
         assert not tight.strips
         assert tight.tiles <= call.max_strips
