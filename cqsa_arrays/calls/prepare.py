@@ -133,7 +133,8 @@ def _in_words(choice: Named) -> str:
 def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:
     """Return the pass as the planner sees it. Raises ArgumentError, or DeviceError if no kernel works on the CPU.
 
-    If it ``saves_memory``, threads that decode its inputs get none of their own.
+    If it ``saves_memory``, threads that decode its inputs get none of their own, and a GPU does not count its empty
+    rows. A warning of NaN may then take these for a fault.
     """
     request = checked.request
     result = describe_result(checked)
@@ -143,7 +144,7 @@ def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:
         may_spend = not (saves_memory or is_begun(request))  # a job that has begun has assigned its budget
         arguments.share_threads(checked.inputs, request.memory, request.options, may_spend=may_spend)
     reduction = request.reduction
-    if checked.gpus and must_count_empty_rows(checked):
+    if checked.gpus and not saves_memory and must_count_empty_rows(checked):
         reduction = Scored.of(reduction).with_nan_for_empty_rows(counts_them=True)
     problem = arguments.build_problem(reduction, checked.inputs, result, checked.attention, checked.gpu)
     has_tokens = all(problem.rows.shape) and problem.key_tokens > 0
@@ -171,12 +172,11 @@ def plan_pass(checked: Pass) -> Job:
     try:
         plan = plan_problem(checked, problem, gpus)
     except BudgetError:
-        if gpus:
-            raise
-        if has_patches(checked.inputs):
+        can_save_memory = must_count_empty_rows(checked) if gpus else has_patches(checked.inputs)
+        if can_save_memory:
             problem = problem_of(checked, saves_memory=True)
-        elif may_gather_tables(as_searched(checked)):  # this plan of all pairs only stands in until the first pass
-            problem = replace(problem, gathers_tables=True)
+        elif not gpus and may_gather_tables(as_searched(checked)):
+            problem = replace(problem, gathers_tables=True)  # this plan of all pairs stands in until the first pass
         else:
             raise
         plan = plan_problem(checked, problem, gpus)

@@ -34,3 +34,15 @@ def test_a_window_over_sorted_positions():
     mask = cqsa.visible(lambda query, key: abs(position[query] - position[key]) < 50)
     q, k = np.zeros((2, 8, 1000, 64), "f2"), np.zeros((2, 1, 1000, 64), "f2")
     assert cqsa.plan(q, k, k, mask=mask, memory=716_800, device="cuda:0").memory_bytes <= 716_800  # that of 0.9.0
+
+
+def test_a_formula_of_distances_whose_empty_rows_are_nan():
+    q, k, v = normal(2, 6, 90, 5, dtype="f8", seed=0), *(normal(2, 2, 130, n, dtype="f8", seed=n) for n in (5, 3))
+
+    def epanechnikov(squared_distance):
+        return np.log(np.maximum(1 - squared_distance / 2, 0))
+
+    expected = cqsa.attention(q, k, v, score=epanechnikov, device="cpu")
+    assert 0 < np.isnan(expected).mean() < 1
+    out = cqsa.attention(q, k, v, score=epanechnikov, memory=71_168, device="cuda:0")  # that of 0.12.0
+    np.testing.assert_allclose(out, expected, atol=1e-10)
