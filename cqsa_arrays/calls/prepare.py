@@ -6,7 +6,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields, replace
 from functools import partial
 
@@ -55,6 +55,9 @@ logger = logging.getLogger("cqsa_arrays")
 MANY_HEADS = 1024
 # The device "cuda" means all equal GPUs if a single one would take longer than this.
 WORTH_SHARING_S = 1.0
+# The count of empty rows serves only a warning. It may multiply the time of a GPU by this, and add this much.
+MAX_COUNTING_SLOWDOWN = 1.1
+FREE_COUNTING_S = 0.002
 
 
 @contextmanager
@@ -133,8 +136,7 @@ def _in_words(choice: Named) -> str:
 def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:
     """Return the pass as the planner sees it. Raises ArgumentError, or DeviceError if no kernel works on the CPU.
 
-    If it ``saves_memory``, threads that decode its inputs get none of their own, and a GPU does not count its empty
-    rows. A warning of NaN may then take these for a fault.
+    If it ``saves_memory``, threads that decode its inputs get none of their own.
     """
     request = checked.request
     result = describe_result(checked)
@@ -143,10 +145,7 @@ def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:
     if not checked.gpus:
         may_spend = not (saves_memory or is_begun(request))  # a job that has begun has assigned its budget
         arguments.share_threads(checked.inputs, request.memory, request.options, may_spend=may_spend)
-    reduction = request.reduction
-    if checked.gpus and not saves_memory and must_count_empty_rows(checked):
-        reduction = Scored.of(reduction).with_nan_for_empty_rows(counts_them=True)
-    problem = arguments.build_problem(reduction, checked.inputs, result, checked.attention, checked.gpu)
+    problem = arguments.build_problem(request.reduction, checked.inputs, result, checked.attention, checked.gpu)
     has_tokens = all(problem.rows.shape) and problem.key_tokens > 0
     if Scored.of(request.reduction).needs_pairs and has_tokens and not problem.pairs:
         remedy = "If it has an offset, check it: 0 aligns the first query with the first key."
@@ -172,11 +171,12 @@ def plan_pass(checked: Pass) -> Job:
     try:
         plan = plan_problem(checked, problem, gpus)
     except BudgetError:
-        can_save_memory = must_count_empty_rows(checked) if gpus else has_patches(checked.inputs)
-        if can_save_memory:
+        if gpus:
+            raise
+        if has_patches(checked.inputs):
             problem = problem_of(checked, saves_memory=True)
-        elif not gpus and may_gather_tables(as_searched(checked)):
-            problem = replace(problem, gathers_tables=True)  # this plan of all pairs stands in until the first pass
+        elif may_gather_tables(as_searched(checked)):  # this plan of all pairs only stands in until the first pass
+            problem = replace(problem, gathers_tables=True)
         else:
             raise
         plan = plan_problem(checked, problem, gpus)
@@ -184,12 +184,24 @@ def plan_pass(checked: Pass) -> Job:
     if may_add_gpus and plan.expected_s > WORTH_SHARING_S and not _slides_on_one_gpu(request, plan):
         gpus = checked.gpus
         plan = plan_problem(checked, problem, gpus)
+    if gpus and must_count_empty_rows(checked):
+        plan = _counting_if_cheap(checked, problem, gpus, plan)
 
     known = {field.name: getattr(checked, field.name) for field in fields(Pass)}
     job = replace(Job(**known, plan=plan), request=request, gpus=gpus)
     limit_caches(job)
     fit_netcdf_caches(job.inputs, plan)
     return job
+
+
+def _counting_if_cheap(checked: Pass, problem: Problem, gpus: tuple[Gpu, ...], plan: Plan) -> Plan:
+    """Return a plan that counts the empty rows; or ``plan``, if the states for that do not fit or slow the run."""
+    reduction = Scored.of(problem.reduction).with_nan_for_empty_rows(counts_them=True)
+    with suppress(BudgetError):
+        counting = plan_problem(checked, replace(problem, reduction=reduction), gpus)
+        if counting.chosen.estimated_s <= MAX_COUNTING_SLOWDOWN * plan.chosen.estimated_s + FREE_COUNTING_S:
+            return counting
+    return plan_problem(checked, problem, gpus)  # again, because the inputs read as the last plan has told them
 
 
 def _slides_on_one_gpu(request: Request, plan: Plan) -> bool:

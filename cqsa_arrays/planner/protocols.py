@@ -48,6 +48,8 @@ class Scored(Ability):
     is_mean: ClassVar[bool] = False
     # Whether kernels write NaN for such a row, instead of 0.
     empty_is_nan: ClassVar[bool] = False
+    # Whether a GPU keeps the states by which a run counts such rows. The CPU always has them.
+    counts_empty_rows: ClassVar[bool] = False
 
     @property
     def empty_value(self) -> float:

@@ -36,13 +36,24 @@ def test_a_window_over_sorted_positions():
     assert cqsa.plan(q, k, k, mask=mask, memory=716_800, device="cuda:0").memory_bytes <= 716_800  # that of 0.9.0
 
 
-def test_a_formula_of_distances_whose_empty_rows_are_nan():
+def epanechnikov(squared_distance):
+    return np.log(np.maximum(1 - squared_distance / 2, 0))
+
+
+def test_a_formula_of_distances_whose_empty_rows_are_nan(caplog):
     q, k, v = normal(2, 6, 90, 5, dtype="f8", seed=0), *(normal(2, 2, 130, n, dtype="f8", seed=n) for n in (5, 3))
-
-    def epanechnikov(squared_distance):
-        return np.log(np.maximum(1 - squared_distance / 2, 0))
-
     expected = cqsa.attention(q, k, v, score=epanechnikov, device="cpu")
     assert 0 < np.isnan(expected).mean() < 1
     out = cqsa.attention(q, k, v, score=epanechnikov, memory=71_168, device="cuda:0")  # that of 0.12.0
     np.testing.assert_allclose(out, expected, atol=1e-10)
+    assert not caplog.text
+
+
+def test_counting_empty_rows_does_not_slow_a_small_budget():
+    q, k, v = np.zeros((200_000, 3), "f4"), np.zeros((20_000, 3), "f4"), np.zeros((20_000, 64), "f4")
+
+    def estimated_s(score):
+        return cqsa.plan(q, k, v, score=score, memory="8MB", device="cuda:0").chosen.estimated_s
+
+    # A Gaussian without a mask leaves no row empty, so that call does not count.
+    assert estimated_s(epanechnikov) < 1.5 * estimated_s(cqsa.gaussian(1))
