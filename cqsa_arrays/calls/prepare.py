@@ -195,13 +195,13 @@ def plan_pass(checked: Pass) -> Job:
 
 
 def _counting_if_cheap(checked: Pass, problem: Problem, gpus: tuple[Gpu, ...], plan: Plan) -> Plan:
-    """Return a plan that counts the empty rows; or ``plan``, if the states for that do not fit or slow the run."""
+    """Return a plan that counts the empty rows if it fits and is about as fast as ``plan``; else one like that."""
     reduction = Scored.of(problem.reduction).with_nan_for_empty_rows(counts_them=True)
     with suppress(BudgetError):
         counting = plan_problem(checked, replace(problem, reduction=reduction), gpus)
         if counting.chosen.estimated_s <= MAX_COUNTING_SLOWDOWN * plan.chosen.estimated_s + FREE_COUNTING_S:
             return counting
-    return plan_problem(checked, problem, gpus)  # again, because the inputs read as the last plan has told them
+    return plan_problem(checked, problem, gpus)  # again, because each plan sets how the inputs are read
 
 
 def _slides_on_one_gpu(request: Request, plan: Plan) -> bool:
