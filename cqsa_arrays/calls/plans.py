@@ -16,7 +16,7 @@ from ..planner.kernel import GENERAL, NUMBA
 from ..planner.key_vectors import plan_whole_or_paged
 from ..planner.launches import with_short_launches, with_short_parts
 from ..planner.paging import choose_on
-from ..planner.protocols import Compiled
+from ..planner.protocols import Compiled, Scored
 from ..planner.spare import with_spare_memory
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..planner.threads import with_long_tiles
@@ -189,8 +189,12 @@ def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gp
     if free_bytes >= plan.memory_bytes:
         raise error
     budget = replace(plan.budget, memory_bytes=free_bytes, origin=f"what {plan.device} had left")
+    problem = plan.problem
+    scored = Scored.of(problem.reduction)
+    if scored.counts_empty_rows:  # the count serves only a warning, and may need more memory than is left
+        problem = replace(problem, reduction=scored.with_nan_for_empty_rows())
     try:
-        smaller = plan_for(plan.problem, budget, options, gpu, plan.lanes)
+        smaller = plan_for(problem, budget, options, gpu, plan.lanes)
     except BudgetError:  # its advice, a larger budget, would not help
         raise BudgetError(f"{error} No smaller plan fits {budget.origin}. Free memory there. ", USE_THE_CPU) from None
     logger.info("%s Going on with a smaller plan of %s.", error, format_bytes(smaller.memory_bytes))

@@ -18,6 +18,7 @@ class EmptyRowCount:
     """The number of empty rows of a run, apart from the ``missing`` ones. Any thread may add to it."""
 
     missing: MissingRows | None = None
+    is_complete: bool = True  # false if a GPU had no states or no memory to count with
     _counts: list[Any] = field(default_factory=list)  # they stay on a GPU, so that its run need not wait
 
     def add(self, is_empty: Any, rows: Range) -> None:

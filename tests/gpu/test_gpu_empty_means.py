@@ -74,3 +74,20 @@ def test_stored_empty_rows_go_back_in():
         cqsa.attention_backward(x, x, x, x + 1, **keywords, forward=stored), expected, strict=True
     ):
         np.testing.assert_allclose(gradient.get(), exact.get(), atol=1e-12, equal_nan=False)
+
+
+def test_the_count_of_many_rows_takes_little_memory(monkeypatch, caplog):
+    from cqsa_arrays.engine.cuda import resident
+
+    def allocate(size_bytes):
+        sizes.append(size_bytes)
+        return cupy.get_default_memory_pool().malloc(size_bytes)
+
+    sizes = []
+    times, values, keywords = series_with_gap(300)
+    cqsa.attention(times, times, values, **keywords, device="cuda:0")  # tests the kernel
+    monkeypatch.setattr(resident, "COUNTED_ROWS", 25)
+    with cupy.cuda.using_allocator(allocate):
+        assert np.isnan(cqsa.attention(times, times, values, **keywords, device="cuda:0")).sum() == 11
+    assert max(sizes) == 25
+    assert not caplog.text

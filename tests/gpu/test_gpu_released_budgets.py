@@ -6,6 +6,7 @@ from support.cases.dense import assert_close, dense
 from support.cases.gpu_cases import host, normal
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.system.errors import DeviceMemoryError
 
 cupy = pytest.importorskip("cupy")
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
@@ -40,8 +41,12 @@ def epanechnikov(squared_distance):
     return np.log(np.maximum(1 - squared_distance / 2, 0))
 
 
+def points_with_empty_rows():
+    return normal(2, 6, 90, 5, dtype="f8", seed=0), *(normal(2, 2, 130, n, dtype="f8", seed=n) for n in (5, 3))
+
+
 def test_a_formula_of_distances_whose_empty_rows_are_nan(caplog):
-    q, k, v = normal(2, 6, 90, 5, dtype="f8", seed=0), *(normal(2, 2, 130, n, dtype="f8", seed=n) for n in (5, 3))
+    q, k, v = points_with_empty_rows()
     expected = cqsa.attention(q, k, v, score=epanechnikov, device="cpu")
     assert 0 < np.isnan(expected).mean() < 1
     out = cqsa.attention(q, k, v, score=epanechnikov, memory=71_168, device="cuda:0")  # that of 0.12.0
@@ -57,3 +62,46 @@ def test_counting_empty_rows_does_not_slow_a_small_budget():
 
     # A Gaussian without a mask leaves no row empty, so that call does not count.
     assert estimated_s(epanechnikov) < 1.5 * estimated_s(cqsa.gaussian(1))
+
+
+def test_a_busy_gpu_gives_up_the_count_of_empty_rows(monkeypatch, caplog):
+    from cqsa_arrays.engine.cuda.arena import Arena
+
+    arrays = points_with_empty_rows()
+    expected = cqsa.attention(*arrays, score=epanechnikov, device="cpu")
+    allocate = Arena.allocate
+
+    def allocate_if_free(self, size_bytes):
+        if size_bytes > 80_000:  # enough for 0.12.0
+            raise DeviceMemoryError("memory: the GPU is busy.", 80_000)
+        allocate(self, size_bytes)
+
+    monkeypatch.setattr(Arena, "allocate", allocate_if_free)
+    out = cqsa.attention(*arrays, score=epanechnikov, memory="10MB", device="cuda:0")
+    np.testing.assert_allclose(out, expected, atol=1e-10)
+    assert not caplog.text
+
+
+def test_a_gpu_that_has_room_only_for_the_plan(caplog):
+    def refuse(size_bytes):
+        raise cupy.cuda.memory.OutOfMemoryError(size_bytes, 0)
+
+    arrays = points_with_empty_rows()
+    expected = cqsa.attention(*arrays, score=epanechnikov, device="cpu")
+    cqsa.attention(*arrays, score=epanechnikov, memory="10MB", device="cuda:0")  # tests the kernel
+    with cupy.cuda.using_allocator(refuse):
+        out = cqsa.attention(*arrays, score=epanechnikov, memory="10MB", device="cuda:0")
+    np.testing.assert_allclose(out, expected, atol=1e-10)
+    assert not caplog.text
+
+
+def test_without_a_count_missing_values_are_not_the_only_suspect(caplog):
+    q, k, v = points_with_empty_rows()
+    v = np.ma.MaskedArray(v)
+    v[:, :, 7] = np.ma.masked
+    call = {"score": epanechnikov, "mask": np.arange(130) != 7, "device": "cuda:0"}
+    cqsa.attention(q, k, v, **call, memory="10MB")
+    assert not caplog.text
+    cqsa.attention(q, k, v, **call, memory=71_680)
+    assert "missing values were read as NaN" in caplog.text
+    assert "If they are hidden already, the NaN marks queries without any weight" in caplog.text

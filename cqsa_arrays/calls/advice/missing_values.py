@@ -5,7 +5,7 @@ the result once if an input has a fill value or a mask or is patches, or if the 
 has written no NaN to a disk saves that. It reads the inputs only if the result has NaN: up to their first
 missing value, and k and v at most once more to choose the advice. If q is patches with a ``fill``, its missing cells
 are NaN on purpose, and do not count. Nor do the empty rows of a mean: a file shows them by its log-sum-exp, and for
-other results the run counts them.
+other results the run counts them, unless a GPU is short of memory.
 """
 
 from __future__ import annotations
@@ -145,6 +145,8 @@ def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], first
     except Exception:  # a lazy array may run any code, and the warning matters more than its advice
         logger.debug("the gaps of an input cannot be examined", exc_info=True)
         advice = "Hide their keys with a mask, or replace them with numbers"
+    if _has_uncounted_rows(first):
+        advice += ". If they are hidden already, the NaN marks queries without any weight"
     places = "; ".join(map(str, gaps))
     logger.warning("the result has NaN, and missing values were read as NaN (%s). %s", places, advice)
 
@@ -154,6 +156,8 @@ def explain_infinite_scores(results: Mapping[str, Any], passes: Sequence[Pass]) 
     checked = passes[0]
     score = checked.attention.score
     if score.formula is None or len(passes) > 1:  # several passes have closed their inputs
+        return
+    if _has_uncounted_rows(checked):  # the formula would be blamed for the empty rows
         return
     sources = checked.inputs.named.values()
     if any(source.device_index is not None for source in sources) or any(map(is_on_gpu, results.values())):
@@ -258,9 +262,16 @@ def _has_nan(results: Mapping[str, Any], first: Pass) -> bool:
     return not empty_rows or _has_more_nan(results, missing_rows + empty_rows, first)
 
 
+def _has_uncounted_rows(checked: Pass) -> bool:
+    """Whether the result of a finished pass may have more empty rows than its run has counted."""
+    return checked.empty_rows is not None and not checked.empty_rows.is_complete
+
+
 def _empty_rows(checked: Pass) -> int:
     """Return how many rows of the result of a finished pass are NaN because they are empty, and not missing."""
     request = checked.request
+    if _has_uncounted_rows(checked):
+        return 0
     if checked.empty_rows is not None:
         count = checked.empty_rows.total()
     elif Scored.of(request.reduction).empty_is_nan and isinstance(request.out, str):

@@ -23,10 +23,11 @@ from ...planner.sizes import MEMORY
 from ...planner.spare import without_large_staging
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
+from ...scoring.state_layout import rows_of_state
 from ...storage import ArraySink, Sink
 from ...storage.sources.inputs import Inputs
-from ...system.cupy_internals import cublas_handle
-from ...system.errors import DeviceError
+from ...system.cupy_internals import cublas_handle, pool_error
+from ...system.errors import DeviceError, DeviceMemoryError
 from ...system.gpu_scope import gpu_scope
 from ...system.maps import allocate
 from ...system.trace import add_span, now
@@ -51,6 +52,8 @@ from .upload import UploadPipeline
 STREAMS = 2
 # How far files are read ahead into the page cache. A group of heads needs most of its blocks early in its run time.
 READ_AHEAD_BYTES = 1 << 30
+# Empty rows are counted in parts of this many rows, because their flags, 3 bytes for each, lie outside the budget.
+COUNTED_ROWS = 1 << 18
 
 
 class _Launch(NamedTuple):
@@ -73,9 +76,9 @@ class _Staging(NamedTuple):
 class DeviceResident(Resident):
     """The resources of a run on a GPU. Its methods queue work, and wait at most until copies are on their stream.
 
-    It allocates the buffers of the plan and nothing else; ``stack`` releases them. Copies of the blocks of ``first``,
-    the first work of the run, start before the rest is allocated. Its streams wait for no other stream: the inputs
-    must be complete. Only rows that have states are counted among the ``empty_rows``.
+    It allocates the buffers of the plan, which ``stack`` releases, and small flags to count the ``empty_rows``. Copies
+    of the blocks of ``first``, the first work of the run, start before the rest is allocated. Its streams wait for no
+    other stream: the inputs must be complete.
     """
 
     pages: dict[str, DevicePages]
@@ -128,6 +131,8 @@ class DeviceResident(Resident):
 
         # Outputs.
         self._empty_rows = empty_rows
+        if empty_rows is not None and plan.no_states:
+            empty_rows.is_complete = False
         self._writer: OutputWriter | None = None
         self._results: DeviceResults
         if output_staging is not None:  # threads copy finished rows off the device, and write them
@@ -207,7 +212,7 @@ class DeviceResident(Resident):
             state, release = self.states.finish(rows, stream)
             if self._empty_rows is not None:
                 with stream:
-                    self._empty_rows.add(BlockStatistics(**state.fields).saw_no_key | state.fresh, rows)
+                    _count_empty_rows(state, rows, self._empty_rows)
             self._results.take(group, rows, stream, state, release)
         else:
             self._results.take(group, rows, stream, None, lambda after: None)
@@ -222,6 +227,17 @@ class DeviceResident(Resident):
         while self.catch_up():
             pass
         self.synchronize()
+
+
+def _count_empty_rows(state: DeviceState, rows: Range, count: EmptyRowCount) -> None:
+    """Add the finished ``rows`` to the ``count``, on the current stream. If the GPU is full, give the count up."""
+    entries, heads, _ = state.fields["m"].shape
+    try:
+        for part in rows.split(max(1, COUNTED_ROWS // (entries * heads))):
+            fields = rows_of_state(state.fields, part.within(rows))
+            count.add(BlockStatistics(**fields).saw_no_key | state.fresh, part)
+    except (pool_error(), DeviceMemoryError):  # ``saw_no_key`` raises the second for the first
+        count.is_complete = False
 
 
 def _plan_with_staging(plan: Plan) -> _Staging:
