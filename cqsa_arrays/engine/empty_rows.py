@@ -28,6 +28,15 @@ class EmptyRowCount:
             is_empty = is_empty & xp.asarray(~self.missing.within(rows))
         self._counts.append(is_empty.sum())
 
+    def add_total_of(self, other: EmptyRowCount) -> None:
+        """Count the rows of a run that has ended."""
+        self._counts.append(other.total())
+
+    def clear(self) -> None:
+        """Forget all rows."""
+        self._counts.clear()
+        self.is_complete = True
+
     def total(self) -> int:
         """Return the number. The run must have ended."""
         return sum(map(int, self._counts))

@@ -5,6 +5,7 @@ import pytest
 from support.cases.empty_row_cases import drawn_case, series_with_gap
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.system.errors import DeviceMemoryError
 
 cupy = pytest.importorskip("cupy")
 pytestmark = pytest.mark.usefixtures("gpu")
@@ -76,18 +77,47 @@ def test_stored_empty_rows_go_back_in():
         np.testing.assert_allclose(gradient.get(), exact.get(), atol=1e-12, equal_nan=False)
 
 
-def test_the_count_of_many_rows_takes_little_memory(monkeypatch, caplog):
-    from cqsa_arrays.engine.cuda import resident
+@pytest.mark.mock_ci
+def test_the_count_takes_little_memory_and_keeps_none(monkeypatch, caplog):
+    from cqsa_arrays.engine.cuda import row_counter
+    from cqsa_arrays.engine.empty_rows import EmptyRowCount
 
-    def allocate(size_bytes):
-        sizes.append(size_bytes)
-        return cupy.get_default_memory_pool().malloc(size_bytes)
+    def add_and_note(count, is_empty, rows):
+        sizes.append(is_empty.size)
+        add(count, is_empty, rows)
 
-    sizes = []
+    sizes, add = [], EmptyRowCount.add
+    callers_pool, own_pool = cupy.cuda.MemoryPool(), cupy.cuda.MemoryPool()
     times, values, keywords = series_with_gap(300)
     cqsa.attention(times, times, values, **keywords, device="cuda:0")  # tests the kernel
-    monkeypatch.setattr(resident, "COUNTED_ROWS", 25)
-    with cupy.cuda.using_allocator(allocate):
+    monkeypatch.setattr(row_counter, "COUNTED_ROWS", 25)
+    monkeypatch.setattr(row_counter, "MemoryPool", lambda: own_pool)
+    monkeypatch.setattr(EmptyRowCount, "add", add_and_note)
+    with cupy.cuda.using_allocator(callers_pool.malloc):
         assert np.isnan(cqsa.attention(times, times, values, **keywords, device="cuda:0")).sum() == 11
-    assert max(sizes) == 25
+    assert sizes == [25] * 12
+    assert callers_pool.total_bytes() == own_pool.total_bytes() == 0
     assert not caplog.text
+
+
+@pytest.mark.mock_ci
+def test_a_second_attempt_counts_anew(monkeypatch, caplog):
+    from cqsa_arrays.calls import run
+
+    def refuse_after_a_run(plan, *arguments):
+        report = run_lanes(plan, *arguments)
+        attempts.append(plan)
+        if len(attempts) == 1:  # as if one GPU had finished, and the other were full
+            raise DeviceMemoryError("memory: the GPU is busy.", plan.memory_bytes)
+        return report
+
+    attempts, run_lanes = [], run.run_lanes
+    x = np.arange(200.0)[:, None] * np.ones((4, 1, 1))
+    v = np.ma.MaskedArray(np.ones((4, 200, 1)))
+    v[0, 160] = np.ma.masked
+    mask = cqsa.visible(lambda query, key: (key <= query - 23) & ((query + key) % 3 > 0))
+    monkeypatch.setattr(run, "run_lanes", refuse_after_a_run)
+    cqsa.attention(x, x, v, score=cqsa.gaussian(100), mask=mask, device="cuda:0", memory="10MB")
+    assert len(attempts) == 2
+    assert "missing values were read as NaN" in caplog.text
+    assert "hidden already" not in caplog.text

@@ -82,16 +82,24 @@ def test_a_busy_gpu_gives_up_the_count_of_empty_rows(monkeypatch, caplog):
     assert not caplog.text
 
 
-def test_a_gpu_that_has_room_only_for_the_plan(caplog):
-    def refuse(size_bytes):
-        raise cupy.cuda.memory.OutOfMemoryError(size_bytes, 0)
+@pytest.mark.parametrize("refuser", ["pool", "driver"])
+def test_a_gpu_that_has_room_only_for_the_plan(refuser, monkeypatch, caplog):
+    from cqsa_arrays.engine.empty_rows import EmptyRowCount
 
-    arrays = points_with_empty_rows()
+    def refuse(count, is_empty, rows):
+        refused.append(rows)
+        if refuser == "pool":
+            raise cupy.cuda.memory.OutOfMemoryError(512, 0)
+        raise cupy.cuda.driver.CUDADriverError(2)  # no memory to load a kernel
+
+    refused = []
+    arrays = [normal(rows, 5, dtype="f8", seed=seed) for seed, rows in enumerate((900, 8, 8))]
     expected = cqsa.attention(*arrays, score=epanechnikov, device="cpu")
-    cqsa.attention(*arrays, score=epanechnikov, memory="10MB", device="cuda:0")  # tests the kernel
-    with cupy.cuda.using_allocator(refuse):
-        out = cqsa.attention(*arrays, score=epanechnikov, memory="10MB", device="cuda:0")
+    monkeypatch.setattr(EmptyRowCount, "add", refuse)
+    options = cqsa.Options(chunks=7)
+    out = cqsa.attention(*arrays, score=epanechnikov, memory="10MB", device="cuda:0", options=options)
     np.testing.assert_allclose(out, expected, atol=1e-10)
+    assert len(refused) == 1  # each refusal of a pool runs the garbage collector
     assert not caplog.text
 
 

@@ -21,13 +21,11 @@ from ...planner.memory_table import READER_THREADS
 from ...planner.protocols import OnGpu
 from ...planner.sizes import MEMORY
 from ...planner.spare import without_large_staging
-from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
-from ...scoring.state_layout import rows_of_state
 from ...storage import ArraySink, Sink
 from ...storage.sources.inputs import Inputs
-from ...system.cupy_internals import cublas_handle, pool_error
-from ...system.errors import DeviceError, DeviceMemoryError
+from ...system.cupy_internals import cublas_handle
+from ...system.errors import DeviceError
 from ...system.gpu_scope import gpu_scope
 from ...system.maps import allocate
 from ...system.trace import add_span, now
@@ -44,6 +42,7 @@ from .kernel import DeviceState, QueuedKernel
 from .output_writer import OutputWriter
 from .pages import Access, DevicePages, access_to
 from .results import DeviceResults, OutputSlices, OutputTiles, ResultArrays
+from .row_counter import EmptyRowCounter
 from .states import DeviceStates
 from .transfer import open_transfers
 from .upload import UploadPipeline
@@ -52,8 +51,6 @@ from .upload import UploadPipeline
 STREAMS = 2
 # How far files are read ahead into the page cache. A group of heads needs most of its blocks early in its run time.
 READ_AHEAD_BYTES = 1 << 30
-# Empty rows are counted in parts of this many rows, because their flags, 3 bytes for each, lie outside the budget.
-COUNTED_ROWS = 1 << 18
 
 
 class _Launch(NamedTuple):
@@ -130,9 +127,11 @@ class DeviceResident(Resident):
         self._in_flight: deque[_Launch] = deque()
 
         # Outputs.
-        self._empty_rows = empty_rows
+        self._counter: EmptyRowCounter | None = None
         if empty_rows is not None and plan.no_states:
             empty_rows.is_complete = False
+        elif empty_rows is not None:
+            self._counter = stack.enter_context(closing(EmptyRowCounter(empty_rows)))
         self._writer: OutputWriter | None = None
         self._results: DeviceResults
         if output_staging is not None:  # threads copy finished rows off the device, and write them
@@ -210,9 +209,8 @@ class DeviceResident(Resident):
         del self._streams[group, rows]
         if self.states:
             state, release = self.states.finish(rows, stream)
-            if self._empty_rows is not None:
-                with stream:
-                    _count_empty_rows(state, rows, self._empty_rows)
+            if self._counter is not None:
+                self._counter.add(state, rows, stream)
             self._results.take(group, rows, stream, state, release)
         else:
             self._results.take(group, rows, stream, None, lambda after: None)
@@ -227,17 +225,8 @@ class DeviceResident(Resident):
         while self.catch_up():
             pass
         self.synchronize()
-
-
-def _count_empty_rows(state: DeviceState, rows: Range, count: EmptyRowCount) -> None:
-    """Add the finished ``rows`` to the ``count``, on the current stream. If the GPU is full, give the count up."""
-    entries, heads, _ = state.fields["m"].shape
-    try:
-        for part in rows.split(max(1, COUNTED_ROWS // (entries * heads))):
-            fields = rows_of_state(state.fields, part.within(rows))
-            count.add(BlockStatistics(**fields).saw_no_key | state.fresh, part)
-    except (pool_error(), DeviceMemoryError):  # ``saw_no_key`` raises the second for the first
-        count.is_complete = False
+        if self._counter is not None:
+            self._counter.finish()
 
 
 def _plan_with_staging(plan: Plan) -> _Staging:
