@@ -13,7 +13,7 @@ import sys
 import traceback
 import types
 from collections.abc import Callable, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -462,8 +462,13 @@ class EmptyPool:
 
     OutOfMemoryError = type("OutOfMemoryError", (MemoryError,), {})
 
+    malloc = None  # arrays come from ``from_pool``, whatever the allocator
+
     def free_bytes(self) -> int:
         return 0
+
+    def free_all_blocks(self) -> None:
+        pass
 
 
 def filled(shape, value, dtype) -> Array:
@@ -502,7 +507,7 @@ def modules() -> dict[str, types.ModuleType]:
         PinnedMemory=PinnedMemory, PinnedMemoryPointer=lambda memory, offset: memory.bytes, Stream=Stream,
         alloc_pinned_memory=lambda size_bytes: np.empty(size_bytes, np.uint8),
         get_current_stream=get_current_stream, runtime=runtime, nvrtc=Nvrtc(), memory=EmptyPool,
-        MemoryPool=EmptyPool, MemoryAsyncPool=EmptyPool, get_allocator=lambda: None,
+        MemoryPool=EmptyPool, MemoryAsyncPool=EmptyPool, get_allocator=lambda: None, using_allocator=nullcontext,
         driver=SimpleNamespace(CUDADriverError=type("CUDADriverError", (RuntimeError,), {})),
         compiler=SimpleNamespace(CompileException=type("CompileException", (Exception,), {})),
     )  # fmt: skip
