@@ -19,7 +19,7 @@ from ..system.gpu_scope import is_cupy, scope_of, synchronize, to_host
 from .advice.refused_arguments import refuse_causal_bias
 from .masks import checked_mask, with_arrays
 from .masks import given_arrays as given_mask_arrays
-from .out_arrays import array_of, given_arrays
+from .outputs.out_arrays import array_of, given_arrays
 from .request import Request
 
 

@@ -26,8 +26,8 @@ from .checks.distance_units import check_recorded_units
 from .checks.misread_values import misread_values
 from .checks.recorded_names import doubt_of_names
 from .checks.unapplied_types import check_stored_values
-from .large_integers import refuse_rounded_points
-from .parts import takes_call_layout
+from .inputs.large_integers import refuse_rounded_points
+from .inputs.parts import takes_call_layout
 from .passes import check_call
 from .prepare import checked_request
 from .request import Request, describe_arguments, unfinished_call

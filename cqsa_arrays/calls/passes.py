@@ -24,9 +24,9 @@ from ..system.gpu_scope import is_cupy
 from ..system.units import format_bytes, parse_bytes
 from ..system.wording import Choice
 from .advice.skipping_warning import as_one_call
-from .destinations import gpu_of_results
 from .masks import gives_differences
-from .out_arrays import check_arrays, disk_targets, dtype_of, given_arrays
+from .outputs.destinations import gpu_of_results
+from .outputs.out_arrays import check_arrays, disk_targets, dtype_of, given_arrays
 from .placement import Placement, device_for, may_leave_gpu, place
 from .prepare import check_pass, checked_request, plan_pass
 from .request import Job, Pass, Pending, Request, unfinished_call

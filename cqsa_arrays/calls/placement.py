@@ -25,9 +25,9 @@ from ..system.gpu_health import cublas_obstacle, full_gpu_obstacle, has_cupy
 from ..system.gpu_scope import USE_THE_CPU
 from ..system.units import format_seconds
 from . import arguments
-from .destinations import describe_result
 from .first_pass import first_pass_of, is_large
-from .out_arrays import dtype_of, given_arrays
+from .outputs.destinations import describe_result
+from .outputs.out_arrays import dtype_of, given_arrays
 from .plans import plan_for
 from .rasters import as_searched
 from .request import Pass, Request, unfinished_job

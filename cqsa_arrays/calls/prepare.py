@@ -32,18 +32,18 @@ from .checks.distance_units import with_checked_units
 from .checks.misread_values import refuse_misread_values
 from .checks.shapes import order_advice, query_order_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
-from .destinations import checked_outputs, describe_result
-from .disk_space import limit_caches
 from .empty_rows import with_empty_rows
 from .first_pass import may_gather_tables
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
-from .large_reads import plan_with_large_reads, with_reads
-from .netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
-from .open_inputs import open_inputs
+from .inputs.large_reads import plan_with_large_reads, with_reads
+from .inputs.netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
+from .inputs.open_inputs import open_inputs
+from .inputs.parts import with_parts_opened
 from .options import DEFAULTS
-from .out_arrays import with_disk_targets
-from .parts import with_parts_opened
+from .outputs.destinations import checked_outputs, describe_result
+from .outputs.disk_space import limit_caches
+from .outputs.out_arrays import with_disk_targets
 from .placement import Placement, place
 from .plans import adopted_plan, plan_for
 from .rasters import as_searched

@@ -24,7 +24,7 @@ from ..storage import ArraySink, Output, OutputFile, Sink
 from ..storage.sources.inputs import MASKS, PAIRS, Inputs
 from ..storage.sources.stacked_heads import StackedHeads, stacked_shape
 from .first_pass import is_large
-from .out_arrays import disk_targets, given_arrays
+from .outputs.out_arrays import disk_targets, given_arrays
 from .request import Job, Pass
 
 # The first pass of a head takes at least as long as that of this many tokens.

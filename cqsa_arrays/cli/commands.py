@@ -20,9 +20,9 @@ from typing import Any, Literal
 import numpy as np
 
 from ..calls.arguments import resolve_dtype
-from ..calls.destinations import stored_results
 from ..calls.grids import max_file_rank
 from ..calls.options import Options
+from ..calls.outputs.destinations import stored_results
 from ..calls.request import Request
 from ..calls.resumable.control import finished, lane_of, take_lane
 from ..calls.resumable.control import status as job_status

@@ -14,8 +14,8 @@ from string import digits
 from typing import Any, NamedTuple
 
 from ..calls.advice.missing_values import explain_infinite_scores, explain_nan, filled_inputs
-from ..calls.destinations import stored_results
 from ..calls.options import Options
+from ..calls.outputs.destinations import stored_results
 from ..calls.passes import arrays_by_role
 from ..calls.request import Request
 from ..calls.resumable.control import finished, output_path, status, take_lane

@@ -10,9 +10,9 @@ from typing import Any
 
 from ..calls.checks.input_files import protect_places
 from ..calls.checks.untraced_inputs import refusing_untraced_inputs
+from ..calls.inputs.open_inputs import with_matched_parameters
+from ..calls.inputs.parts import takes_call_layout, with_parts_opened
 from ..calls.masks import with_arrays
-from ..calls.open_inputs import with_matched_parameters
-from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
 from ..scoring.masking.condition import Condition
 from ..storage import Argument, describe_argument

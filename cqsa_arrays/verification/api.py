@@ -14,7 +14,7 @@ import numpy as np
 
 from ..calls.arguments import check_depth, check_progress, checked_integer, promoted
 from ..calls.earlier_jobs import misreading
-from ..calls.large_integers import centred, has_large_integers
+from ..calls.inputs.large_integers import centred, has_large_integers
 from ..calls.scores import exceeds_float32
 from ..durable import (
     Depth,

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from ..calls.destinations import stored_results
 from ..calls.options import Options
+from ..calls.outputs.destinations import stored_results
 from ..calls.request import Request, describe_arguments
 from ..calls.resumable.share import resumed
 from ..calls.run import plan_call, run_call, work_on

@@ -14,7 +14,7 @@ from support.peak import added_by
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import prepare
-from cqsa_arrays.calls.large_reads import with_reads
+from cqsa_arrays.calls.inputs.large_reads import with_reads
 from cqsa_arrays.planner import enumeration
 from cqsa_arrays.planner import key_vectors as planned_vectors
 from cqsa_arrays.storage.libraries import key_vectors, recomputation

@@ -163,7 +163,7 @@ def test_an_earlier_job_in_float32_starts_over_only_if_it_is_wrong(is_wrong, mon
         earlier.setattr("cqsa_arrays.calls.scores.exceeds_float32", lambda *_: False)
         earlier.setattr("cqsa_arrays.calls.scores.watch_rounded_bias", lambda *_: None)
         stop_job("x.npy", "x.npy", "x.npy", bias="bias.npy", causal=True)
-    monkeypatch.setattr("cqsa_arrays.calls.open_inputs.__version__", "a later one")
+    monkeypatch.setattr("cqsa_arrays.calls.inputs.open_inputs.__version__", "a later one")
     if is_wrong:
         with pytest.raises(cqsa.StorageError, match="its bias or tables need float64"):
             cqsa.resume("out.h5")
@@ -220,7 +220,7 @@ def as_earlier_release(monkeypatch):
         with monkeypatch.context() as earlier:
             earlier.setattr("cqsa_arrays.calls.scores.exceeds_float32", lambda *_: False)
             function(*arrays, **keywords)
-        monkeypatch.setattr("cqsa_arrays.calls.open_inputs.__version__", "a later one")
+        monkeypatch.setattr("cqsa_arrays.calls.inputs.open_inputs.__version__", "a later one")
 
     return call
 

@@ -349,7 +349,7 @@ def test_log_sum_exp_by_every_kernel(folder, dtype, dim, queries, name):
 
 @pytest.mark.mock_ci
 def test_out_arrays_are_filled_in_slices_and_complete_for_every_stream(monkeypatch):
-    monkeypatch.setattr("cqsa_arrays.calls.out_arrays.STAGING_BYTES", 1024)
+    monkeypatch.setattr("cqsa_arrays.calls.outputs.out_arrays.STAGING_BYTES", 1024)
     arrays, pool = inputs("f2", heads=(2, 1), tokens=(50, 40)), cupy.cuda.MemoryPool()
     with cupy.cuda.Stream(non_blocking=True) as stream:
         out = tuple(cupy.zeros(x.shape, x.dtype) for x in arrays[:3])

@@ -26,7 +26,8 @@ def install(tmp_path, monkeypatch):
     make_inputs("qkv.h5", InputSpec(tokens=500, heads=2, head_dim=4))
 
     def set_version(version):
-        for module in ("calls.origins", "durable.records.job_record", "durable.opening", "durable.records.versions"):
+        modules = "calls.outputs.origins", "durable.records.job_record", "durable.opening", "durable.records.versions"
+        for module in modules:
             monkeypatch.setattr(f"cqsa_arrays.{module}.__version__", version)
 
     return set_version

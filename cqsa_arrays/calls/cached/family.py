@@ -31,7 +31,7 @@ from ...system.devices import MIN_GPU_FLOPS
 from ...system.errors import KernelError
 from ..first_pass import is_large
 from ..masks import is_column
-from ..out_arrays import given_arrays
+from ..outputs.out_arrays import given_arrays
 from ..request import Pass, Pending, Request, Scoring
 from ..scores import has_large_bias
 from ..whole_call import InputKey, WholeCall, copied_to, plan_whole

@@ -16,7 +16,7 @@ from ...storage.sources.converted import RepeatedHeads
 from ...storage.sources.inputs import Inputs
 from ...storage.sources.source import MemorySource
 from ...system.addresses import address_of
-from ..large_integers import has_large_integers
+from ..inputs.large_integers import has_large_integers
 from ..request import Request
 from ..whole_call import InputKey
 

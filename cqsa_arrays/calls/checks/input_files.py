@@ -20,7 +20,7 @@ from ...storage.kinds.regions import FileRegion
 from ...storage.metadata.creator import is_own_creator
 from ...storage.writing.partfile import refuse_inputs
 from ...system.errors import ArgumentError, StorageError
-from ..origins import input_paths
+from ..outputs.origins import input_paths
 from ..request import Pass, Request, unfinished_call
 from .untraced_inputs import refusing_untraced_inputs
 

@@ -27,8 +27,8 @@ from ...system.units import parse_seconds
 from ...system.untraced import untraced
 from ...system.wording import type_phrase
 from ..arguments import check_depth
-from ..destinations import stored_results
 from ..options import Options
+from ..outputs.destinations import stored_results
 from ..run import run_call, work_on
 from .share import processes, resumed
 

@@ -42,11 +42,11 @@ from ..arguments import scratch_directory
 from ..calibration import learn
 from ..earlier_jobs import refuse_misread_job
 from ..earlier_masks import is_other_form
-from ..netcdf_caches import fit_netcdf_caches, kept_cache_bytes
+from ..inputs.netcdf_caches import fit_netcdf_caches, kept_cache_bytes
 from ..options import Options
-from ..origins import input_paths, output_attributes, output_tables
-from ..output_coordinates import file_coordinates
-from ..output_dimensions import file_outputs
+from ..outputs.origins import input_paths, output_attributes, output_tables
+from ..outputs.output_coordinates import file_coordinates
+from ..outputs.output_dimensions import file_outputs
 from ..plans import adopted_plan, smaller_plan
 from ..prepare import copy_lazy_grids, wait_for_inputs
 from ..rasters import computed_inputs, has_stacked_plan

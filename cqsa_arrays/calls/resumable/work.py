@@ -41,7 +41,7 @@ from ...storage.base.output_names import JOB_SUFFIX, PASSES_SUFFIX
 from ...storage.writing.output import require_output_space
 from ...storage.writing.partfile import check_target
 from ...system.errors import OR_START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
-from ..origins import input_paths
+from ..outputs.origins import input_paths
 from ..prepare import prepared
 from ..request import Job, Pending, Request
 from .share import JOB_OPTIONS, hash_limit_s, run_share, setup_of, supervised, watch_of

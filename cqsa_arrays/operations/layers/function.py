@@ -15,11 +15,11 @@ import numpy as np
 
 from ...calls.arguments import FLOATS, compute_dtype, gpu_of_arrays
 from ...calls.batches import merged_batches
-from ...calls.open_inputs import open_inputs
-from ...calls.out_arrays import given_arrays, with_disk_targets
+from ...calls.inputs.open_inputs import open_inputs
+from ...calls.outputs.out_arrays import given_arrays, with_disk_targets
+from ...calls.outputs.wide_output import asks_for_float64
 from ...calls.prepare import checked_request
 from ...calls.request import Request, describe_arguments, unfinished_job
-from ...calls.wide_output import asks_for_float64
 from ...planner import Problem
 from ...planner.groups import ROWS
 from ...planner.kernel import GpuCode, InputBlock, Slots

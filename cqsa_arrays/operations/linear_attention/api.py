@@ -15,8 +15,8 @@ from numpy.typing import ArrayLike
 from ...calls.arguments import checked_flag, shown
 from ...calls.batches import merged_batches
 from ...calls.cached.call_cache import cached_check
+from ...calls.inputs.open_inputs import open_inputs
 from ...calls.masks import checked_mask
-from ...calls.open_inputs import open_inputs
 from ...calls.options import DEFAULTS, Options
 from ...calls.prepare import checked_request
 from ...calls.request import Request, describe_arguments

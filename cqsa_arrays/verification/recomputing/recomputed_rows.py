@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ...calls.large_integers import has_large_integers
+from ...calls.inputs.large_integers import has_large_integers
 from ...calls.options import Options
 from ...calls.passes import planned_passes
 from ...calls.prepare import prepared

@@ -16,7 +16,7 @@ from ...calls.batches import merged_batches
 from ...calls.cached.call_cache import release_long_tables
 from ...calls.checks.result_labels import check_result_labels
 from ...calls.cpu_kernel import with_cpu_kernel
-from ...calls.large_integers import centred, has_large_integers
+from ...calls.inputs.large_integers import centred, has_large_integers
 from ...calls.options import Options, option_advice, torch_advice
 from ...calls.passes import arrays_by_role, planned_passes
 from ...calls.prepare import Job, checked_request, prepared, wait_for_inputs

@@ -102,7 +102,7 @@ def test_an_object_that_is_used_again_is_checked_once(function, name, checks) ->
 def test_a_repeated_call_opens_no_input(call) -> None:
     forward = cqsa.statistics(X, X, X, device="cpu")
     expected = described(call(forward))
-    with mock.patch("cqsa_arrays.calls.open_inputs._open_sources", side_effect=AssertionError):
+    with mock.patch("cqsa_arrays.calls.inputs.open_inputs._open_sources", side_effect=AssertionError):
         assert described(call(forward)) == expected
 
 

@@ -18,7 +18,8 @@ from xarray.backends.netCDF4_ import NetCDF4ArrayWrapper, NetCDF4DataStore
 from xarray.core.indexing import LazilyVectorizedIndexedArray
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import netcdf_caches, prepare
+from cqsa_arrays.calls import prepare
+from cqsa_arrays.calls.inputs import netcdf_caches
 from cqsa_arrays.skipping.first_pass import FirstPass
 from cqsa_arrays.storage.libraries import netcdf_cache, sliced
 from cqsa_arrays.system.library_internals import xarray_wrapped

@@ -13,7 +13,8 @@ from support.cases.skipping_cases import verdicts  # noqa: F401
 from support.cases.storage_files import normal, read
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import disk_space, passes
+from cqsa_arrays.calls import passes
+from cqsa_arrays.calls.outputs import disk_space
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping.point_pass import PointPass

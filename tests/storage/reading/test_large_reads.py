@@ -17,7 +17,7 @@ from support.cases.dense import assert_close, dense
 from support.cases.storage_files import normal, read
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import large_reads
+from cqsa_arrays.calls.inputs import large_reads
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, describe_argument, full_hash, sampled_hash
 from cqsa_arrays.storage.base.chunk_grid import JOINED_BYTES, ChunkGrid

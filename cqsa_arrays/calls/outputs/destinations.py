@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..durable.provenance.finished import call_hash
-from ..engine import Inputs
-from ..engine.missing_rows import filled_queries
-from ..planner import Result
-from ..planner.protocols import Fusing, Reshaping, Scored, StateOutputs
-from ..planner.reduction import Reduction
-from ..scoring.state_layout import Field
-from ..storage import (
+from ...durable.provenance.finished import call_hash
+from ...engine import Inputs
+from ...engine.missing_rows import filled_queries
+from ...planner import Result
+from ...planner.protocols import Fusing, Reshaping, Scored, StateOutputs
+from ...planner.reduction import Reduction
+from ...scoring.state_layout import Field
+from ...storage import (
     DiskArray,
     Layout,
     Locking,
@@ -30,21 +30,21 @@ from ..storage import (
     with_dimensions,
     zarr_output,
 )
-from ..storage.arguments.dimensions import with_row_labels
-from ..storage.arguments.result_arrays import empty_for
-from ..storage.base.dtypes import dtype_name
-from ..storage.grids.source import patches_in
-from ..storage.writing.partfile import check_netcdf_dtype
-from ..storage.writing.target_sink import writer_bytes
-from ..storage.writing.targets import DiskTarget
-from ..storage.writing.waiting import must_wait_for_inputs
-from ..system.errors import ArgumentError
-from ..system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
-from .arguments import FLOATS, check_out_path, compute_dtype, resolve_dtype
-from .grids import check_file_rank, with_grid
+from ...storage.arguments.dimensions import with_row_labels
+from ...storage.arguments.result_arrays import empty_for
+from ...storage.base.dtypes import dtype_name
+from ...storage.grids.source import patches_in
+from ...storage.writing.partfile import check_netcdf_dtype
+from ...storage.writing.target_sink import writer_bytes
+from ...storage.writing.targets import DiskTarget
+from ...storage.writing.waiting import must_wait_for_inputs
+from ...system.errors import ArgumentError
+from ...system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
+from ..arguments import FLOATS, check_out_path, compute_dtype, resolve_dtype
+from ..grids import check_file_rank, with_grid
+from ..request import Pass, Request
 from .out_arrays import check_arrays, copy_result, disk_targets, dtype_of, given_arrays
 from .output_dimensions import new_axes, with_grid_labels
-from .request import Pass, Request
 
 # A result is reordered in blocks of about this many elements.
 REORDER_BLOCK_ELEMENTS = 1 << 13

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 
-from ..engine import Inputs
-from ..planner import Plan
-from ..planner.memory_table import for_devices, total_bytes
-from ..storage.libraries.netcdf_cache import InputCache
-from ..storage.libraries.sliced import NETCDF_LOCK, SLICE_ERRORS, SlicedInput
+from ...engine import Inputs
+from ...planner import Plan
+from ...planner.memory_table import for_devices, total_bytes
+from ...storage.libraries.netcdf_cache import InputCache
+from ...storage.libraries.sliced import NETCDF_LOCK, SLICE_ERRORS, SlicedInput
 
 
 def fit_netcdf_caches(inputs: Inputs, plan: Plan, max_bytes: int = sys.maxsize) -> None:

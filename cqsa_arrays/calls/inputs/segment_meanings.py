@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..scoring.masking.patterns import Integers
-from ..scoring.masking.segment_ids import RunsOfIds
-from ..scoring.meanings import Codes, Dates, Meaning
-from ..storage.arguments.meanings import is_stored, meaning_of
-from ..system.errors import ArgumentError
+from ...scoring.masking.patterns import Integers
+from ...scoring.masking.segment_ids import RunsOfIds
+from ...scoring.meanings import Codes, Dates, Meaning
+from ...storage.arguments.meanings import is_stored, meaning_of
+from ...system.errors import ArgumentError
 
 _INT64 = np.iinfo(np.int64)
 

@@ -7,20 +7,20 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from ..planner.groups import WHOLE
-from ..planner.reduction import Input
-from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition, GivenArray
-from ..scoring.recipes import nested_operands, recipe_of
-from ..storage import Argument, dataset, describe_argument
-from ..storage.kinds.memory import is_plain
-from ..storage.opening.named import Opener, refuse_parts
-from ..storage.opening.references import split_reference
-from ..storage.parts.patterns import is_pattern, matches
-from ..storage.sources.stored_array import JOINED
-from ..system.errors import CqsaError
-from .masks import with_arrays
-from .request import Request
+from ...planner.groups import WHOLE
+from ...planner.reduction import Input
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import Condition, GivenArray
+from ...scoring.recipes import nested_operands, recipe_of
+from ...storage import Argument, dataset, describe_argument
+from ...storage.kinds.memory import is_plain
+from ...storage.opening.named import Opener, refuse_parts
+from ...storage.opening.references import split_reference
+from ...storage.parts.patterns import is_pattern, matches
+from ...storage.sources.stored_array import JOINED
+from ...system.errors import CqsaError
+from ..masks import with_arrays
+from ..request import Request
 from .row_layouts import with_shared_layout
 
 

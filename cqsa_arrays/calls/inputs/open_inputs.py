@@ -10,34 +10,34 @@ from functools import partial
 
 import numpy as np
 
-from ..engine import Inputs
-from ..planner import MASKS
-from ..planner.groups import ROWS
-from ..planner.protocols import Compiled, Reshaping, Scored
-from ..planner.reduction import Input, Reduction
-from ..scoring.attention import Attention
-from ..scoring.expressions.formula import leaves_float32, needs_float64
-from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition, GivenArray, grid_of
-from ..scoring.masking.intervals import Causal, Full
-from ..scoring.recipes import recipe_of
-from ..scoring.scores.score import Distance, DotProduct
-from ..storage import Argument, Layout, TokenSource, as_array, describe_argument, match_arrays, match_parameters
-from ..storage.arguments.matching import match_rows, match_transposed_mask
-from ..storage.base.layout import PAIR_INPUTS
-from ..storage.kinds.memory import memory_source
-from ..storage.parts.patterns import JOINS_AS_MATCHED
-from ..storage.sources.converted import as_given
-from ..system.earlier_releases import NO_QUIRKS, Quirks, misread_job_error
-from ..system.errors import ArgumentError
-from ..version import __version__
-from . import arguments, masks, scores
-from .advice.fields import refuse_field
-from .checks.query_columns import refuse_result_as_column
-from .checks.shapes import check_shapes
-from .checks.table_labels import check_table_labels
-from .earlier_masks import adopt_mask, column_as_begun, condition_of_earlier_call
-from .grids import (
+from ...engine import Inputs
+from ...planner import MASKS
+from ...planner.groups import ROWS
+from ...planner.protocols import Compiled, Reshaping, Scored
+from ...planner.reduction import Input, Reduction
+from ...scoring.attention import Attention
+from ...scoring.expressions.formula import leaves_float32, needs_float64
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import Condition, GivenArray, grid_of
+from ...scoring.masking.intervals import Causal, Full
+from ...scoring.recipes import recipe_of
+from ...scoring.scores.score import Distance, DotProduct
+from ...storage import Argument, Layout, TokenSource, as_array, describe_argument, match_arrays, match_parameters
+from ...storage.arguments.matching import match_rows, match_transposed_mask
+from ...storage.base.layout import PAIR_INPUTS
+from ...storage.kinds.memory import memory_source
+from ...storage.parts.patterns import JOINS_AS_MATCHED
+from ...storage.sources.converted import as_given
+from ...system.earlier_releases import NO_QUIRKS, Quirks, misread_job_error
+from ...system.errors import ArgumentError
+from ...version import __version__
+from .. import arguments, masks, scores
+from ..advice.fields import refuse_field
+from ..checks.query_columns import refuse_result_as_column
+from ..checks.shapes import check_shapes
+from ..checks.table_labels import check_table_labels
+from ..earlier_masks import adopt_mask, column_as_begun, condition_of_earlier_call
+from ..grids import (
     check_channel_labels,
     check_grid_labels,
     check_patches,
@@ -45,10 +45,10 @@ from .grids import (
     presence_of_keys,
     refuse_column_from_patches,
 )
+from ..outputs.wide_output import asks_for_float64
+from ..request import Request, Scoring, earlier_job, unfinished_call
 from .large_integers import with_exact_distances
 from .parts import takes_call_layout
-from .request import Request, Scoring, earlier_job, unfinished_call
-from .wide_output import asks_for_float64
 
 # A reduction with these inputs takes a mask and a score.
 _SCORED = frozenset("qk")

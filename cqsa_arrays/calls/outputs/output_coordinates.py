@@ -8,15 +8,15 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any, NamedTuple
 
-from ..storage import Output, unconverted, zarr_output
-from ..storage.arguments.coordinates import coordinates_of
-from ..storage.base.output_names import RESERVED_NAMES, is_storable_name
-from ..storage.coordinates.joining import are_equal
-from ..storage.metadata.coordinate_variable import Bounds, GridMapping, Variable, omitted_on_error, warn_of_omission
-from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
-from ..system.caches import lazy_attribute
+from ...storage import Output, unconverted, zarr_output
+from ...storage.arguments.coordinates import coordinates_of
+from ...storage.base.output_names import RESERVED_NAMES, is_storable_name
+from ...storage.coordinates.joining import are_equal
+from ...storage.metadata.coordinate_variable import Bounds, GridMapping, Variable, omitted_on_error, warn_of_omission
+from ...storage.writing.creation import has_named_dimensions, is_netcdf_name
+from ...system.caches import lazy_attribute
+from ..request import Job
 from .output_dimensions import OutputAxis, labelling_arrays, output_axes
-from .request import Job
 
 
 @dataclass(eq=False)

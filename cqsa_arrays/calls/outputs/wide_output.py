@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..system.errors import ArgumentError
-from .arguments import resolve_dtype
-from .request import Request, unfinished_call
+from ...system.errors import ArgumentError
+from ..arguments import resolve_dtype
+from ..request import Request, unfinished_call
 
 
 def asks_for_float64(request: Request) -> bool:

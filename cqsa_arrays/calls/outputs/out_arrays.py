@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from ..engine import Inputs
-from ..planner.buffers import STAGING_BYTES
-from ..planner.memory_table import THREAD_BYTES
-from ..scoring.ranges import Range
-from ..storage import (
+from ...engine import Inputs
+from ...planner.buffers import STAGING_BYTES
+from ...planner.memory_table import THREAD_BYTES
+from ...scoring.ranges import Range
+from ...storage import (
     ArraySink,
     Output,
     as_array,
@@ -23,19 +23,19 @@ from ..storage import (
     refuse_mask,
     share_elements,
 )
-from ..storage.arguments.places import places_of_source
-from ..storage.base.dtypes import dtype_name
-from ..storage.kinds.regions import FileRegion, place_of_map
-from ..storage.writing.output import copy_output
-from ..storage.writing.target_sink import target_sink
-from ..storage.writing.targets import ArrayTarget, DiskTarget, disk_target, is_on_disk
-from ..storage.writing.waiting import may_share_place_with_target
-from ..system.errors import ArgumentError
-from ..system.gpu_scope import is_cupy, scope_of, synchronize
-from ..system.units import counted
-from ..system.wording import joined_words, type_phrase
-from .arguments import FLOATS, resolve_dtype
-from .checks.untraced_inputs import refusing_untraced_inputs
+from ...storage.arguments.places import places_of_source
+from ...storage.base.dtypes import dtype_name
+from ...storage.kinds.regions import FileRegion, place_of_map
+from ...storage.writing.output import copy_output
+from ...storage.writing.target_sink import target_sink
+from ...storage.writing.targets import ArrayTarget, DiskTarget, disk_target, is_on_disk
+from ...storage.writing.waiting import may_share_place_with_target
+from ...system.errors import ArgumentError
+from ...system.gpu_scope import is_cupy, scope_of, synchronize
+from ...system.units import counted
+from ...system.wording import joined_words, type_phrase
+from ..arguments import FLOATS, resolve_dtype
+from ..checks.untraced_inputs import refusing_untraced_inputs
 
 # Short sequences are copied to an array on disk in blocks of this size, because a block adds only a little to each of
 # the chunks that it meets. Plans count at least three threads, of which the copy needs only one.

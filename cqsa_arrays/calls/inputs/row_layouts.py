@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..storage import Argument
-from ..storage.base.layout import DEFAULT_LAYOUTS, LAYOUTS
-from .request import Request
+from ...storage import Argument
+from ...storage.base.layout import DEFAULT_LAYOUTS, LAYOUTS
+from ..request import Request
 
 
 def with_shared_layout(request: Request, arguments: list[Argument]) -> Request:

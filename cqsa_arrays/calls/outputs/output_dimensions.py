@@ -8,15 +8,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from ..planner.protocols import Reshaping
-from ..planner.reduction import Reduction
-from ..storage import Argument, Layout, Output, unconverted, zarr_output
-from ..storage.arguments.dimensions import data_array
-from ..storage.base.output_names import is_storable_name
-from ..storage.grids.source import patches_in
-from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
-from .grids import axis_origins
-from .request import Job, Pass
+from ...planner.protocols import Reshaping
+from ...planner.reduction import Reduction
+from ...storage import Argument, Layout, Output, unconverted, zarr_output
+from ...storage.arguments.dimensions import data_array
+from ...storage.base.output_names import is_storable_name
+from ...storage.grids.source import patches_in
+from ...storage.writing.creation import has_named_dimensions, is_netcdf_name
+from ..grids import axis_origins
+from ..request import Job, Pass
 
 logger = logging.getLogger("cqsa_arrays")
 

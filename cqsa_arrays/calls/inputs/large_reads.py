@@ -6,15 +6,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from ..engine import Inputs
-from ..planner import Budget, Plan, Problem
-from ..storage.libraries.recomputation import note_spare_memory
-from ..storage.sources.inputs import PAIRS
-from ..system.devices import Gpu
-from ..system.errors import BudgetError, CqsaError
-from .arguments import operand_of, piece_memory
-from .plans import adopted_plan
-from .request import Pass, Request, unfinished_job
+from ...engine import Inputs
+from ...planner import Budget, Plan, Problem
+from ...storage.libraries.recomputation import note_spare_memory
+from ...storage.sources.inputs import PAIRS
+from ...system.devices import Gpu
+from ...system.errors import BudgetError, CqsaError
+from ..arguments import operand_of, piece_memory
+from ..plans import adopted_plan
+from ..request import Pass, Request, unfinished_job
 
 # Large reads leave less room for blocks. That may lengthen the estimate, which lacks their gain, by this factor.
 MAX_SLOWDOWN = 1.5

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 
-from ..planner import Plan
-from ..storage.writing.cache_space import leave_disk_space, may_have_caches
-from ..storage.writing.target_sink import may_collect_everything
-from ..storage.writing.waiting import must_wait_for_inputs
-from ..storage.writing.zarr_output import is_zarr_name
-from ..system.disks import absolute_path
+from ...planner import Plan
+from ...storage.writing.cache_space import leave_disk_space, may_have_caches
+from ...storage.writing.target_sink import may_collect_everything
+from ...storage.writing.waiting import must_wait_for_inputs
+from ...storage.writing.zarr_output import is_zarr_name
+from ...system.disks import absolute_path
+from ..request import Job, is_begun
 from .origins import output_tables
 from .out_arrays import disk_targets
-from .request import Job, is_begun
 
 
 def limit_caches(job: Job) -> None:

@@ -9,19 +9,19 @@ from functools import partial
 
 import numpy as np
 
-from ..durable.provenance.inputs import part_files
-from ..scoring.scores.score import Distance
-from ..storage import HostSource, TokenSource, unconverted
-from ..storage.grids.geometry import PatchGeometry
-from ..storage.grids.source import patches_in
-from ..storage.integrity.content import few_blocks
-from ..storage.sources.centred import CentredPoints, is_wide_integer
-from ..storage.sources.converted import as_given
-from ..storage.sources.inputs import Inputs
-from ..system.arithmetic import ceil_div
-from ..system.earlier_releases import Quirks, misread_job_error
-from ..system.errors import ArgumentError
-from .request import Request, unfinished_call
+from ...durable.provenance.inputs import part_files
+from ...scoring.scores.score import Distance
+from ...storage import HostSource, TokenSource, unconverted
+from ...storage.grids.geometry import PatchGeometry
+from ...storage.grids.source import patches_in
+from ...storage.integrity.content import few_blocks
+from ...storage.sources.centred import CentredPoints, is_wide_integer
+from ...storage.sources.converted import as_given
+from ...storage.sources.inputs import Inputs
+from ...system.arithmetic import ceil_div
+from ...system.earlier_releases import Quirks, misread_job_error
+from ...system.errors import ArgumentError
+from ..request import Request, unfinished_call
 
 MAX_EXACT_INTEGER = 2.0**53
 # Rounding to a step of at most this share of the bandwidth is accepted.

@@ -7,7 +7,7 @@ from support.cases.dense import dense
 from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import open_inputs
+from cqsa_arrays.calls.inputs import open_inputs
 from cqsa_arrays.verification.recomputation import compare_with_device
 
 X = np.random.default_rng(0).standard_normal((40, 4)).astype("float32")

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..durable import KnownInput, describe_inputs
-from ..durable.provenance.hash_cost import cheap_in_memory
-from ..durable.provenance.inputs import with_full_hashes
-from ..engine import Inputs
-from ..system.binary_tables import BinaryTable
-from ..system.json_text import Encoded, json_text, tables_in
-from ..version import __version__
-from .request import Job
+from ...durable import KnownInput, describe_inputs
+from ...durable.provenance.hash_cost import cheap_in_memory
+from ...durable.provenance.inputs import with_full_hashes
+from ...engine import Inputs
+from ...system.binary_tables import BinaryTable
+from ...system.json_text import Encoded, json_text, tables_in
+from ...version import __version__
+from ..request import Job
 
 
 def input_paths(inputs: Inputs) -> list[str]:

@@ -1,0 +1,1 @@
+"""Open the inputs of a call, and adapt how they are read."""
