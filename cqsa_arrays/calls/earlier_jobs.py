@@ -61,9 +61,9 @@ def misreading(
     Names only raise a doubt, so they do not count if the call ``is_trusted``.
     """
     fault = _misread_input(reduction, attention, arrays, records, quirks)
-    if fault is not None or not quirks.ignores_doubtful_names or is_trusted or JOINS_AS_MATCHED.get():
+    if fault is not None or not quirks.misorders_months or is_trusted or JOINS_AS_MATCHED.get():
         return fault
-    doubt = doubt_of_names(arrays, records)
+    doubt = doubt_of_names(arrays, records, quirks)
     return doubt and f"{doubt}. If that was right, set check_inputs to trust"
 
 

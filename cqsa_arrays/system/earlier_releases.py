@@ -52,6 +52,8 @@ class Quirks:
     """With a score of distances, its attention was 0 for a query without any weight."""
     ignores_doubtful_names: bool = False
     """It joined misordered dates and incomplete shards, and paired columns in files that have other names."""
+    misorders_months: bool = False
+    """It joined files in the order of their names, although a month came before its year, as in 12-2023."""
 
     @classmethod
     def of_version(cls, version: str) -> Quirks:
@@ -75,6 +77,7 @@ class Quirks:
             guesses_gaps_in_xarray=release == (0, 11),
             gives_zero_for_empty_means=release < (0, 13),
             ignores_doubtful_names=release < (0, 13),
+            misorders_months=release < (0, 14),
         )
 
     @classmethod

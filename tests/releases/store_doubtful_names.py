@@ -1,6 +1,6 @@
-"""Store stopped jobs of f8de3c24 (0.12.0) whose files or columns have names that are now refused, and similar ones.
+"""Store stopped jobs whose files or columns have names that are now refused, and similar ones.
 
-PYTHONPATH=CHECKOUT:tests:tests/releases python -P tests/releases/store_doubtful_names.py COMMIT
+PYTHONPATH=CHECKOUT:tests:tests/releases python -P tests/releases/store_doubtful_names.py COMMIT JOB...
 """
 
 import os
@@ -18,11 +18,15 @@ import cqsa_arrays as cqsa
 
 X = np.sin(np.arange(840.0)).reshape(420, 2)
 DATES = ["31-01-2024.npy", "01-02-2024.npy", "02-02-2024.npy"]
+MONTHS = ["12-2023.npy", "01-2024.npy", "02-2024.npy"]
 SHARDS = ["1-of-4.npy", "2-of-4.npy", "4-of-4.npy"]
 # The files of each job, and its keys.
 PARTS = {
     "dates": (DATES, "[0-9]*.npy"),
     "listed-dates": (DATES, DATES),
+    "months": (MONTHS, "[0-9]*.npy"),
+    "listed-months": (MONTHS, MONTHS),
+    "chosen-shards": (SHARDS, "[124]-of-4.npy"),
     "shards": (SHARDS, "*-of-4.npy"),
     "first-shards": (["1-of-4.npy", "2-of-4.npy", "3-of-4.npy"], "[1-3]-of-4.npy"),
 }
@@ -52,7 +56,7 @@ if __name__ == "__main__":
         TemporaryDirectory() as folder,
         chdir(folder),
     ):
-        for name in (*PARTS, *KEY_COLUMNS):
+        for name in sys.argv[2:]:
             os.mkdir(name)
             with chdir(name):
                 save_inputs(name)

@@ -1,4 +1,4 @@
-"""Jobs of 0.12.0 whose files or columns a new call refuses go on only on trust. Similar jobs continue."""
+"""Earlier jobs whose files or columns a new call refuses go on only on trust. Similar jobs continue."""
 
 import numpy as np
 import pytest
@@ -37,3 +37,15 @@ def test_a_repeated_call_pairs_other_columns_on_trust(unpack):
     unpack(RELEASE, "columns")
     result = run_job("columns", "out.h5", check_inputs="trust")
     np.testing.assert_allclose(result[...], cqsa.open("finished.h5").out[...], 1e-9, 1e-12)
+
+
+def test_a_job_of_0_13_with_months_out_of_order_goes_on_only_on_trust(unpack):
+    unpack("6cca8afd-doubtful-names", "months")
+    assert_is_refused("if the names are months")
+    assert_finishes(check_inputs="trust")
+
+
+@pytest.mark.parametrize("name", ["listed-months", "chosen-shards"])
+def test_a_right_job_of_0_13_resumes(unpack, name):
+    unpack("6cca8afd-doubtful-names", name)
+    assert_finishes()

@@ -12,7 +12,8 @@ from cqsa_arrays.storage.sources.stored_array import StoredArray
 from cqsa_arrays.system.earlier_releases import NO_QUIRKS, Quirks
 
 OF_NETCDF = {"ignores_unwritten_records", "ignores_implied_fills"}
-OF_0_12 = {"gives_zero_for_empty_means", "ignores_doubtful_names"}
+OF_0_13 = {"misorders_months"}
+OF_0_12 = OF_0_13 | {"gives_zero_for_empty_means", "ignores_doubtful_names"}
 OF_0_10 = OF_0_12 | {"is_before_0_11"}
 OF_0_7 = OF_0_10 | {"ignores_attrs_of_frames", "miscopies_coordinates", "has_general_masks_beside_grids"}
 OF_0_6 = OF_0_10 | OF_NETCDF | {"has_general_masks_beside_grids"}
@@ -42,6 +43,7 @@ def path(tmp_path):
         ("0.10.0", OF_0_10),
         ("0.11.0", OF_0_12 | {"guesses_gaps_in_xarray"}),
         ("0.12.0", OF_0_12),
+        ("0.13.0", OF_0_13),
         ("1.1.0", set()),
         ("unknown", set()),
     ],

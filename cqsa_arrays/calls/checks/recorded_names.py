@@ -13,18 +13,24 @@ from ...storage.grids.patches import Patches, cells_of
 from ...storage.parts.patterns import other_order
 from ...storage.parts.shards import skipped_shard
 from ...storage.sources.stored_array import JOINED
+from ...system.earlier_releases import Quirks
 from ...system.errors import ArgumentError
 
 
-def doubt_of_names(arrays: Mapping[str, DiskArray | Patches], records: Mapping[str, KnownInput]) -> str | None:
-    """Say why a new call would refuse the names in these ``arrays``; None if it would not."""
+def doubt_of_names(
+    arrays: Mapping[str, DiskArray | Patches], records: Mapping[str, KnownInput], quirks: Quirks
+) -> str | None:
+    """Say why a new call would refuse names that a release with these ``quirks`` has not checked; else None."""
     for name, array in arrays.items():
         cells = cells_of(array)
         # Only the parts of a pattern have a given folder.
         if cells.stored.kind == JOINED and records[name].given is not None:
-            doubt = _doubt_of_parts(cells, name)
+            doubt = _doubt_of_shards(cells, name) if quirks.ignores_doubtful_names else None
+            doubt = doubt or _doubt_of_order(cells, name)
             if doubt is not None:
                 return doubt
+    if not quirks.ignores_doubtful_names:
+        return None
     q = arrays.get("q")
     k = arrays.get("k")
     if not (isinstance(q, DiskArray) and isinstance(k, DiskArray)) or q.stored == k.stored:
@@ -32,13 +38,14 @@ def doubt_of_names(arrays: Mapping[str, DiskArray | Patches], records: Mapping[s
     return _doubt_of_columns(_column_names(k), _column_names(q))
 
 
-def _doubt_of_parts(array: DiskArray, name: str) -> str | None:
+def _doubt_of_shards(array: DiskArray, name: str) -> str | None:
+    shard = skipped_shard(part.name_within(array.stored.path) for part in array.stored.parts)
+    return shard and f"the files of {name} lack shard {shard}"
+
+
+def _doubt_of_order(array: DiskArray, name: str) -> str | None:
     stored = array.stored
     files = [part.file_or_folder for part in stored.parts]
-    shard = skipped_shard(part.name_within(stored.path) for part in stored.parts)
-    if shard is not None:
-        return f"the files of {name} lack shard {shard}"
-
     other = other_order(files) if len(set(files)) == len(files) > 1 else None
     if other is None or not other.is_likely:
         return None

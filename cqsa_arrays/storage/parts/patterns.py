@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -25,19 +25,20 @@ _REAL = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?(e[-+]?[0-9]{1,2})?")
 # A number within a name. A hyphen is a sign only after another separator, and 1.2.3 has no decimals.
 _DECIMAL = re.compile(r"((?:(?<![^_=/-])-)?(?:(?<![0-9]\.)[0-9]+\.[0-9]+(?!\.?[0-9])|[0-9]+))")
 _SIGN_OR_POINT = re.compile(r"(?<![^_=/-])-[0-9]|[0-9]\.[0-9]")
-_YEAR = re.compile(r"(?<![0-9])(?:1[6-9]|2[0-3])[0-9]{2}(?![0-9])")
-_LAST_DAY = re.compile(r"(?<![a-z0-9])[0-9]{1,2}[-_. ]?$", re.IGNORECASE)
-_SEPARATED_DATE = re.compile(
-    r"(?<![0-9])(?P<first>[0-9]{1,2})(?P<separator>[-_. /])(?P<second>[0-9]{1,2})"
-    r"(?P=separator)(?P<year>[0-9]{4})(?![0-9])"
-)
-_COMPACT_DATE = re.compile(r"(?<![0-9])(?P<first>[0-9]{2})(?P<second>[0-9]{2})(?P<year>[0-9]{4})(?![0-9])")
+_YEAR = re.compile(r"(?<!\d)((?:1[6-9]|2[0-3])\d\d)(?:\d\d){0,2}(?!\d)")  # also in 20240131
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-_MONTH = re.compile(
+_MONTH = (
     r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z])))"  # the beginning of a word, also in sstJan
-    r"(jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?|sep(?:t|tember)?"
-    r"|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)(?![a-z])",
-    re.IGNORECASE,
+    r"(?P<month>jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?|sep(?:t|tember)?"
+    r"|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)(?![a-z])"
+)
+_DATE_FORMS = (
+    r"(?<!\d)(?P<day>\d\d?)(?P<gap>[-_. /])(?P<month>\d\d?)(?P=gap)(?P<year>\d{4})(?!\d)",  # 31-01-2024
+    r"(?<!\d)(?P<day>\d\d)?(?P<month>\d\d)(?P<year>\d{4})(?!\d)",  # 31012024, 012024
+    rf"(?<!\d)(?P<day>\d\d?)(?P<gap>[-_. ]?){_MONTH}(?P=gap)(?P<year>\d\d)(?!\d)",  # 31Jan24
+    rf"(?P<day>){_MONTH}[-_. ]?(?P<year>\d\d)(?!\d|[-_., ]+\d{{4}})",  # Jan24
+    rf"(?:(?<![a-z\d])(?P<day>\d\d?)[-_. ]?)?{_MONTH}(?=(?:.*?(?<!\d)(?P<year>\d{{4}})(?!\d))?)",  # 31jan_2024, jan
+    r"(?<!\d)(?P<day>)(?P<month>\d\d?)(?:[-_. /]|q[-_. ]?|(?<=q\d))(?P<year>\d{4})(?!\d)",  # 01-2024, Q1_2024, 1Q2024
 )
 
 
@@ -153,9 +154,6 @@ def _readings(files: Sequence[str]) -> Iterator[_Reading]:
         yield _Reading("numbers with signs and decimals", [float(text) for text in middles])
     elif any(map(_SIGN_OR_POINT.search, names)):
         yield _Reading("numbers with signs and decimals", [_pieces(name, _DECIMAL, float) for name in names])
-    months = {month[:3].lower() for name in names for month in _MONTH.findall(name)}
-    if len(months) > 1 and all(map(_MONTH.search, names)):  # one such word alone may mean anything, as "dec" does
-        yield _Reading("months", _keys_of_months(names))
     yield from _readings_of_dates(names)
     counts = [int(digits[0], 16) for digits in map(_HEXADECIMAL.match, middles) if digits]
     if len(counts) == len(files) and max(counts) - min(counts) < len(files):
@@ -166,77 +164,79 @@ def _readings(files: Sequence[str]) -> Iterator[_Reading]:
         yield _Reading("text of a fixed width", files, is_likely=False)
 
 
-def _keys_of_months(names: Sequence[str]) -> list[Any]:
-    """Return keys that sort by what precedes the date, and then by year and month, even in "01jan2024"."""
-    series: dict[str, int] = {}
-    keys = []
-    for position, name in enumerate(names):
-        before, _, after = _MONTH.split(name, maxsplit=1)
-        years = _YEAR.findall(after)
-        if years:
-            before = _LAST_DAY.sub("", before)
-        months = [_MONTHS.index(month[:3].lower()) for month in _MONTH.findall(name)]
-        keys.append((series.setdefault(before, len(series)), years, months, position))
-    return keys
-
-
 class _Date(NamedTuple):
     year: int
     month: int
     day: int
 
-    @property
-    def is_valid(self) -> bool:
-        """Whether it may be a date in any calendar: that of a climate model has February 30."""
-        return _YEAR.fullmatch(str(self.year)) is not None and 1 <= self.month <= 12 and 1 <= self.day <= 31
-
 
 def _readings_of_dates(names: Sequence[str]) -> Iterator[_Reading]:
-    """Yield a reading if names with the year last are out of order, whether their day or their month is first.
+    """Yield a reading for each form of dates in which the names are out of order.
 
     Names are one series if the same text precedes their dates. A series keeps its places among the other names.
     """
-    series: dict[str, dict[int, re.Match[str]]] = defaultdict(dict)
-    for position, name in enumerate(names):
-        match = _date_with_year_last(name)
-        if match is not None:
-            series[name[: match.start()]][position] = match
-    keys = list(range(len(names)))
-    reading = None
-    for match_by_position in series.values():
-        positions = list(match_by_position)
-        orders = _orders_of_dates(match_by_position)
-        if not orders or positions in orders.values():
-            continue
-        reading, order = next(iter(orders.items()))
-        for position, place in zip(order, positions, strict=True):
-            keys[position] = place
-    if reading is not None:
-        yield _Reading(reading, keys)
+    names_with_number_after = Counter(name[: number.start()] for name in names for number in _NUMBER.finditer(name))
+    dated: set[int] = set()  # the names with a whole date that is in order, which need no other reading
+    for form in _DATE_FORMS:
+        series: dict[str, dict[int, re.Match[str]]] = defaultdict(dict)
+        for position, name in enumerate(names):
+            for match in re.finditer(form, name, re.IGNORECASE | re.ASCII):
+                series[name[: match.start()]][position] = match
+        keys = list(range(len(names)))
+        reading = None
+        for before, match_by_position in series.items():
+            positions = list(match_by_position)
+            if len(positions) < max(2, names_with_number_after[before]):  # the form must fit every name of a series
+                continue
+            orders = {} if dated.issuperset(positions) else _orders_of_dates(before, match_by_position)
+            if positions in orders.values():
+                dated.update(position for position in positions if match_by_position[position]["day"])
+            elif orders:
+                reading, order = next(iter(orders.items()))
+                for position, place in zip(order, sorted(keys[position] for position in positions), strict=True):
+                    keys[position] = place
+        if reading is not None:
+            yield _Reading(reading, keys)
 
 
-def _date_with_year_last(name: str) -> re.Match[str] | None:
-    """Find the first digits that have the form of such a date."""
-    match = _SEPARATED_DATE.search(name)
-    if match is None:
-        return _COMPACT_DATE.search(name)
-    before = name[: match.start()]
-    follows_year = before.endswith(match["separator"]) and _YEAR.fullmatch(before, len(before) - 5, len(before) - 1)
-    return None if follows_year else match  # 2024_01_31_1800 ends in a time
+def _orders_of_dates(before: str, match_by_position: dict[int, re.Match[str]]) -> dict[str, list[int]]:
+    """Return the positions of a series in the order of time, for each reading in which all matches are dates."""
+    dates = {position: _date_of(match) for position, match in match_by_position.items()}
+    first = next(iter(match_by_position.values()))
+    has_names = not first["month"].isdigit()
+    has_short_years = len(first["year"] or "") == 2
+    years = sorted({date.year for date in dates.values()})
+    if len({(date.month, date.day) for date in dates.values()}) == 1:  # "dec" alone may mean anything
+        return {}
+    if has_short_years and not first["day"] and 2001 <= years[0] <= 2007 and years[-1] <= 2031:
+        return {}  # as in Apr30 and May01, they are days: each month begins with one of its first week
+    if not _are_years(years, before):
+        in_one_year = sorted(dates, key=lambda position: (dates[position].day, dates[position].month))
+        return {"months": in_one_year} if has_names and not has_short_years else {}
+    readings = {"months": dates}
+    if first["day"] and not has_names:
+        swapped = {position: _Date(date.year, date.day, date.month) for position, date in dates.items()}
+        readings = {"dates with the day first": dates, "dates with the month first": swapped}
+    return {
+        reading: sorted(read, key=read.__getitem__)
+        for reading, read in readings.items()
+        if all(1 <= date.month <= 12 and 1 <= date.day <= 31 for date in read.values())  # some calendars have Feb 30
+    }
 
 
-def _orders_of_dates(match_by_position: dict[int, re.Match[str]]) -> dict[str, list[int]]:
-    """Return the positions in the order of time, for each reading in which all matches are dates."""
-    orders = {}
-    readings = {"dates with the day first": ("second", "first"), "dates with the month first": ("first", "second")}
-    for reading, (month, day) in readings.items():
-        dates = {
-            position: _Date(int(match["year"]), int(match[month]), int(match[day]))
-            for position, match in match_by_position.items()
-        }
-        if all(date.is_valid for date in dates.values()):
-            orders[reading] = sorted(dates, key=dates.__getitem__)
-    return orders
+def _date_of(match: re.Match[str]) -> _Date:
+    month = int(match["month"]) if match["month"].isdigit() else _MONTHS.index(match["month"][:3].lower()) + 1
+    year = int(match["year"] or 0)
+    if len(match["year"] or "") == 2:
+        year += 2000 if year < 69 else 1900  # as strptime does
+    return _Date(year, month, int(match["day"] or 1))
+
+
+def _are_years(numbers: list[int], before: str) -> bool:
+    """Whether ascending ``numbers`` may be years. Times of day, as in 2024_01_31_1800, follow one or have wide gaps."""
+    follow_other_year = any([int(year)] != numbers for year in _YEAR.findall(before))
+    has_wide_gap = any(later - earlier >= 100 for earlier, later in pairwise(numbers))
+    return numbers[0] >= 1600 and numbers[-1] < 2400 and not (follow_other_year or has_wide_gap)
 
 
 def _may_be_counters(texts: Sequence[str]) -> bool:

@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 from fnmatch import fnmatch
+from fractions import Fraction
 
 from ...system.wording import Phrase
 from ..sources.stored_array import Flaw
@@ -14,6 +15,8 @@ from .outputs import AS_LIST
 from .patterns import fixed_folder
 
 _SHARD = re.compile(r"(?<![0-9])(?P<number>[0-9]+)[-_]?of[-_]?(?P<total>[0-9]+)", re.IGNORECASE)
+# Numbers without padding count shards only if the matches have at least this share of them.
+MIN_SHARE = Fraction(1, 20)
 _ADVICE = Phrase.of("Add the missing file. To join the others without it, ", AS_LIST, ".")
 
 
@@ -45,13 +48,14 @@ def skipped_shard(files: Iterable[str]) -> str | None:
     >>> skipped_shard(["m-1-of-4", "m-3-of-4"]), skipped_shard(["m-1-of-4", "m-2-of-4"])
     ('2 of 4', None)
     """
-    groups: dict[tuple[int, int], set[int]] = defaultdict(set)
+    groups: dict[tuple[int, int], list[re.Match[str]]] = defaultdict(list)
     for file in files:
         for place, shard in enumerate(_SHARD.finditer(file)):
-            groups[place, int(shard["total"])].add(int(shard["number"]))
-    for (_, total), numbers in groups.items():
+            groups[place, int(shard["total"])].append(shard)
+    for (_, total), shards in groups.items():
+        numbers = {int(shard["number"]) for shard in shards}
         first_absent = min(number + 1 for number in numbers if number + 1 not in numbers)
-        if first_absent < max(numbers) <= total:
+        if first_absent < max(numbers) and _count_shards(shards, total):
             return f"{first_absent} of {total}"
     return None
 
@@ -67,6 +71,16 @@ def _has_star_for_number(pattern: str, shard: re.Match[str]) -> bool:
     return fnmatch(name[: shard.start("number")] + only_for_star + name[shard.end("number") :], pattern)
 
 
+def _count_shards(shards: list[re.Match[str]], total: int) -> bool:
+    """Whether their numbers count shards. Those of week_01_of_2024 or top_10_of_100 are too few of their ``total``."""
+    numbers = {int(shard["number"]) for shard in shards}
+    if total == 0 or max(numbers) > total:
+        return False
+    has_one_width = all(len(shard["number"]) == len(shard["total"]) for shard in shards)
+    is_padded = has_one_width and any(shard["number"].startswith("0") for shard in shards)
+    return is_padded or len(numbers) >= MIN_SHARE * total
+
+
 def _missing_number(shards: list[re.Match[str]], total: int) -> str | None:
     """Return the first number that the ``shards`` lack, for a message; None if they are complete, or are no shards.
 
@@ -74,7 +88,7 @@ def _missing_number(shards: list[re.Match[str]], total: int) -> str | None:
     to the folders over which one set is spread. Either way, each number of complete sets follows equally many texts.
     """
     numbers = [int(shard["number"]) for shard in shards]
-    if total == 0 or max(numbers) > total:
+    if not _count_shards(shards, total):
         return None
     prefixes: dict[int, set[str]] = defaultdict(set)
     for number, shard in zip(numbers, shards, strict=True):

@@ -49,6 +49,28 @@ def folder(tmp_path, monkeypatch):
         (["31012024_1200.nc", "01022024_0000.nc"], "day first"),
         (["31/01/2024/x.nc", "01/02/2024/x.nc"], "day first"),
         (["a_01_01_2024.nc", "b_31_01_2024.nc", "b_01_02_2024.nc", "notes.nc"], "day first"),
+        (["sst_12-2023.nc", "sst_01-2024.nc"], "months"),
+        (["sst_122023.nc", "sst_012024.nc"], "months"),
+        (["Q4_2023.nc", "Q1_2024.nc"], "months"),
+        (["4Q2023.nc", "1Q2024.nc"], "months"),
+        (["31Dec23.nc", "01Jan24.nc"], "months"),
+        (["30-Jan-99.nc", "01-Jan-00.nc"], "months"),
+        (["Mar23.nc", "Jan24.nc"], "months"),
+        (["Jan30.nc", "Feb01.nc"], "months"),
+        (["dec_jan.nc", "dec_feb.nc"], "months"),
+        (["2023/d_31-01-2023.nc", "2023/d_01-02-2023.nc", "2024/d_01-01-2024.nc"], "day first"),
+        ([f"station_0{number}_{year}.nc" for number in (1, 2) for year in (2023, 2024)], "months"),
+        ([f"station_01_{year}.nc" for year in (2023, 2024)], None),
+        ([f"station_{number}_{year}.nc" for number in (1, 2, 13) for year in (2023, 2024)], None),
+        ([f"run_{number}_{step}.nc" for number in (1, 2) for step in (500, 2000, 2050)], None),
+        ([f"obs_01_{day}_{hour}00.nc" for day in (11, 12) for hour in (18, 21)], None),
+        ([f"2024_obs_01_{day}_18{minute}0.nc" for day in (11, 12) for minute in (0, 3)], None),
+        ([f"20240131_{site}_18{minute}0.nc" for site in (1, 2) for minute in (0, 3)], None),
+        ([f"{day}_{hour}00.nc" for day in ("Apr30", "May01") for hour in (18, 21)], None),
+        ([f"{day:%b%d}.nc" for day in pd.date_range("2024-04-20", "2024-05-31")], None),
+        (["Apr_20_2024.nc", "May_10_2024.nc"], None),
+        (["Dec2023.nc", "Jan2024.nc"], None),
+        ([f"mar_{site}_{year}.nc" for site in "ab" for year in (2020, 2021)], None),
         (["d_01-02-2024.nc", "d_02-01-2024.nc"], None),
         (["d_01-31-2024.nc", "d_02-01-2024.nc"], None),
         ([f"{site}_{day}-01-2024.nc" for site in "ab" for day in (30, 31)], None),
@@ -110,7 +132,7 @@ def test_a_doubtful_order_is_refused_with_the_list_that_is_meant(names):
     assert np.array_equal(advised, X)
 
 
-@pytest.mark.parametrize("form", ["%d-%m-%Y", "%m_%d_%Y", "%d.%m.%Y", "%d%m%Y", "%m%d%Y"])
+@pytest.mark.parametrize("form", ["%d-%m-%Y", "%m_%d_%Y", "%d.%m.%Y", "%d%m%Y", "%m%d%Y", "%d%b%y", "%d-%B-%Y"])
 def test_random_dates_with_the_year_last_are_refused_only_if_they_are_out_of_order(form):
     rng = np.random.default_rng(0)
     verdicts = set()
@@ -118,6 +140,20 @@ def test_random_dates_with_the_year_last_are_refused_only_if_they_are_out_of_ord
         offsets = np.unique([0, *rng.integers(0, rng.choice([15, 100, 800]), 3)])
         days = pd.Timestamp("2023-01-13") + pd.to_timedelta(offsets, "D")  # only one reading has a 13th
         in_time = [f"d_{day:{form}}.npy" for day in days]
+        by_name = sorted(in_time, key=natural_order)
+        other = other_order(by_name)
+        assert (by_name if other is None else other.files) == in_time
+        verdicts.add(other is None)
+    assert verdicts == {False, True}
+
+
+@pytest.mark.parametrize("form", ["%m-%Y", "%m%Y", "%m/%Y/x", "%b_%Y", "01%b%y"])
+def test_random_months_before_their_year_are_refused_only_if_they_are_out_of_order(form):
+    rng = np.random.default_rng(0)
+    verdicts = set()
+    for _ in range(100):
+        months = pd.date_range("2019-11", periods=60, freq="MS")[np.unique(rng.integers(0, 60, 3))]
+        in_time = [f"sst_{month:{form}}.npy" for month in months]
         by_name = sorted(in_time, key=natural_order)
         other = other_order(by_name)
         assert (by_name if other is None else other.files) == in_time

@@ -50,6 +50,13 @@ def test_a_missing_shard_is_refused_unless_the_files_are_listed(pattern, names, 
     assert cqsa.open(names)[:, 0].tolist() == list(range(len(names)))
 
 
+@pytest.mark.parametrize("names", [shards([1, 3], "{:03}-of-100.npy"), shards([1, 2, 3, 4, 6], "{}-of-100.npy")])
+def test_few_numbers_count_shards_if_they_are_padded_or_a_twentieth_of_all(names):
+    save(names)
+    with pytest.raises(cqsa.ArgumentError, match="without shard"):
+        cqsa.open("*.npy")[...]
+
+
 def test_a_pattern_in_a_list_or_as_a_mask_is_refused_too():
     save(["first.npy", *shards([1, 2, 4])])
     with pytest.raises(cqsa.ArgumentError, match="without shard 3"):
@@ -73,6 +80,10 @@ def test_a_pattern_in_a_list_or_as_a_mask_is_refused_too():
         ("fold-2-of-5/*.npy", shards(range(2), "fold-2-of-5/{}.npy")),
         ("fold-2-of-5-*.npy", shards(range(4), "fold-2-of-5-{}-of-4.npy")),
         ("*.npy", shards([3, 7], "{}-of-4.npy")),
+        ("week_*.npy", shards(range(1, 53), "week_{:02}_of_2024.npy")),
+        ("day*.npy", shards(range(1, 4), "day{}_top_10_of_100.npy")),
+        ("step_*_of_1000.npy", shards(range(100, 1001, 100), "step_{}_of_1000.npy")),
+        ("*.npy", shards([1, 2, 3, 5], "{}-of-100.npy")),
         ("m-*.npy", ["m-0-of-2-f3a9.npy", "m-1-of-2-07bc.npy"]),
         ("*/m-*.npy", ["a/m-0-of-3.npy", "a/m-1-of-3.npy", "b/m-2-of-3.npy"]),
         ("*/*.npy", ["1-of-2/a.npy", "1-of-2/b.npy", "2-of-2/a.npy"]),
