@@ -90,6 +90,7 @@ def test_the_next_release_pins_only_what_the_reference_lists():
     "07c8cddf",
     "28958d4d",
     "f8de3c24",
+    "6cca8afd",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):

@@ -19,7 +19,7 @@ from store_release import stopped_at
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-RELEASES = [*RELEASES_WITH_COLUMNS, "28958d4d", "f8de3c24"]
+RELEASES = [*RELEASES_WITH_COLUMNS, "28958d4d", "f8de3c24", "6cca8afd"]
 
 
 def load(path):

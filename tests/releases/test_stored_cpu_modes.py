@@ -38,6 +38,7 @@ def mode_of(file):
     "07c8cddf",
     "28958d4d",
     "f8de3c24",
+    "6cca8afd",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_resume_and_verify(unpack, capsys, release, name):

@@ -9,7 +9,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 pytestmark = pytest.mark.parametrize(
-    "release", ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf", "28958d4d", "f8de3c24"]
+    "release", ["d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf", "28958d4d", "f8de3c24", "6cca8afd"]
 )
 
 

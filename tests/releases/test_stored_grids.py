@@ -29,6 +29,7 @@ JOBS_BY_RELEASE = {
     "07c8cddf": JOBS,
     "28958d4d": JOBS,
     "f8de3c24": JOBS,
+    "6cca8afd": JOBS,
 }
 EVERY_JOB = [
     pytest.param(release, name, marks=marks_of(release)) for release, jobs in JOBS_BY_RELEASE.items() for name in jobs

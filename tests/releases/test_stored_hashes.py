@@ -7,7 +7,7 @@ from support.release_marks import by_release
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-pytestmark = by_release("299b0d4", "ccb3ea6", "ebf2623", "07c8cddf", "28958d4d", "f8de3c24")
+pytestmark = by_release("299b0d4", "ccb3ea6", "ebf2623", "07c8cddf", "28958d4d", "f8de3c24", "6cca8afd")
 EDITED = X.copy()
 EDITED[1, 1525, 3] += 1  # no sample of the tokens has this row
 

@@ -18,7 +18,8 @@ def test_the_same_values_have_the_released_hash(unpack):
 
 
 @pytest.mark.parametrize(
-    ("release", "version"), [("83d580b8", "0.10.4"), ("28958d4d", "0.11.0"), ("f8de3c24", "0.12.0")]
+    ("release", "version"),
+    [("83d580b8", "0.10.4"), ("28958d4d", "0.11.0"), ("f8de3c24", "0.12.0"), ("6cca8afd", "0.13.0")],
 )
 def test_the_released_call_continues_its_job_only_with_the_same_values(unpack, release, version):
     if this_instruction_set() != "avx2":

@@ -41,6 +41,7 @@ SAME_BITS = {
     "07c8cddf",
     "28958d4d",
     "f8de3c24",
+    "6cca8afd",
 }
 RESUME = ["resume", "out.h5", "--quiet"]
 every_job = pytest.mark.parametrize(

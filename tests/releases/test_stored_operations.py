@@ -25,7 +25,7 @@ BYTECODE_3_11 = bytes.fromhex(
 )
 CODE_TEXT_3_11 = repr((BYTECODE_3_11, ("sum",), "None", "-1", "('axis',)", "2"))
 
-pytestmark = by_release(*STORED_WITH_PYTHON_3_11, "28958d4d", "f8de3c24")
+pytestmark = by_release(*STORED_WITH_PYTHON_3_11, "28958d4d", "f8de3c24", "6cca8afd")
 
 
 def assert_finished(suffix):

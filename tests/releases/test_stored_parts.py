@@ -14,7 +14,17 @@ from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 pytestmark = [
     by_release(
-        "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623", "07c8cddf", "28958d4d", "f8de3c24"
+        "07f6aac",
+        "52b292f",
+        "d7eaeb2",
+        "389a88d",
+        "299b0d4",
+        "ccb3ea6",
+        "ebf2623",
+        "07c8cddf",
+        "28958d4d",
+        "f8de3c24",
+        "6cca8afd",
     ),
     pytest.mark.parametrize("name", JOBS),
 ]

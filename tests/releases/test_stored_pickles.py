@@ -28,7 +28,7 @@ def test_masks_and_scores_give_the_results_of_their_release(release):
         np.testing.assert_allclose(attend(name, value), expected, atol=1e-13)
 
 
-@pytest.mark.parametrize("release", ["30536861", "07c8cddf", "28958d4d", "f8de3c24"])
+@pytest.mark.parametrize("release", ["30536861", "07c8cddf", "28958d4d", "f8de3c24", "6cca8afd"])
 def test_arguments_with_labels_or_offsets_give_the_results_of_their_release(release):
     cases = pickle.loads((STORED / f"{release}-labelled.pickle").read_bytes())
     for name, (keyword, data, expected) in cases.items():
@@ -70,6 +70,7 @@ def test_statistics_reports_options_and_errors(release):
         "07c8cddf",
         "28958d4d",
         "f8de3c24",
+        "6cca8afd",
     )
     wording = "does not fit in 1 B" if release in reworded else "does not fit 1 B"
     assert wording in str(values["error"])
@@ -169,6 +170,7 @@ def assert_contains(now, then):
         ("07c8cddf", 7),
         ("28958d4d", 7),
         ("f8de3c24", 7),
+        ("6cca8afd", 7),
     ],
 )
 def test_failed_reports_keep_their_lines_and_keys(release, classes):

@@ -21,6 +21,8 @@ ARCHIVES = [
     ("28958d4d-binary-tables", 0),
     ("f8de3c24-tables", binary_tables.MAX_TEXT_BYTES),
     ("f8de3c24-binary-tables", 0),
+    ("6cca8afd-tables", binary_tables.MAX_TEXT_BYTES),
+    ("6cca8afd-binary-tables", 0),
 ]
 OTHERS = {"score": {"score": score(WIDTHS[::-1])}, "mask": {"mask": mask(RESIDUES[::-1])}}
 each_job = pytest.mark.parametrize("name", JOBS)

@@ -2,7 +2,7 @@
 
 import pytest
 
-NEWEST = "f8de3c24"  # of those whose jobs are all stored
+NEWEST = "6cca8afd"  # of those whose jobs are all stored
 # The releases that introduced the job formats 1, 3, 4, 5, 6 and 7.
 FIRST_OF_A_FORMAT = ("dc534db", "2f2028e", "68f75de", "9495188", "07f6aac", "28958d4d")
 
