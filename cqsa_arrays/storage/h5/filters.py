@@ -28,6 +28,12 @@ def lossy_filter(dataset: h5py.Dataset) -> str | None:
     return next((_NAMES.get(code, str(code)) for code in codes if code not in _LOSSLESS), None)
 
 
+def integer_filter(dataset: h5py.Dataset) -> str | None:
+    """Return the name of a filter that stores the floats of ``dataset`` as integers; None if it has none."""
+    has_it = dataset.id.get_create_plist().get_filter_by_id(h5z.FILTER_SCALEOFFSET) is not None
+    return _NAMES[h5z.FILTER_SCALEOFFSET] if has_it else None
+
+
 def missing_filters(dataset: h5py.Dataset) -> str | None:
     """Describe the filters that ``dataset`` needs and HDF5 lacks, for an error message; None if it can be read.
 

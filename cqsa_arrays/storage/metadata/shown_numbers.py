@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from ..base.dtypes import BFLOAT16, SUPPORTED
-from ..base.scanning import flat_pieces
+from ..base.scanning import flat_pieces, without_repeats
 from .conventions import (
     CF_MISSING,
     FILLS,
@@ -86,7 +86,7 @@ def _has_encoding_of_file(array: Any) -> bool:
 
 
 def _has_any(elements: np.ndarray, doubts: list[Doubt]) -> bool:
-    possible = possible_doubts(doubts, elements)
+    possible = possible_doubts(doubts, without_repeats(elements))
     return bool(possible) and any(doubt.flags(piece).any() for piece in flat_pieces(elements) for doubt in possible)
 
 

@@ -31,6 +31,7 @@ from ...system.errors import StorageError, as_storage_error
 from ...system.wording import Choice
 from ..base.dtypes import copy_elements
 from ..base.rows import JOINED_BYTES
+from ..base.scanning import flat_pieces
 from ..base.tiles import Box, Shape, key_of, shape_of, split, whole, within
 from ..grids.boxes import boxes_of
 from ..sources.stored_array import GridAxes, Output
@@ -160,6 +161,7 @@ class _Writer:
     def __init__(self, target: DiskTarget, output: Output) -> None:
         self._target = target
         self._output = output
+        self._integer_filter = None if output.dtype.kind in "biu" else target.integer_filter()
         self.has_written = False
 
     def write(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
@@ -206,9 +208,18 @@ class _Writer:
             if not outer:  # several batch axes come only with layouts that keep the order of the axes
                 block = layout.physical(block)
         block = _contiguous(block, self._output.dtype).reshape(shape_of(ranges))
+        if self._integer_filter is not None:
+            self._require_finite(block)
         self.has_written = True
         with _write_errors(self._target):
             self._target.write(key_of(ranges), block)
+
+    def _require_finite(self, block: np.ndarray) -> None:
+        if not all(np.isfinite(piece).all() for piece in flat_pieces(block)):
+            raise StorageError(
+                "out: the result has NaN or an infinity, as for a query without any key, which the filter"
+                f" {self._integer_filter} of {self._target.label} cannot store. Pass an array without that filter."
+            )
 
 
 class _ChunkWriter(_Writer):

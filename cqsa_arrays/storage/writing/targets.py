@@ -33,6 +33,7 @@ from ..libraries.undecoded import without_decoding
 from ..metadata.dataset_storage import has_external_files
 from ..metadata.netcdf import DEFAULT_FILLS
 from ..zarr.store import enclosing_store
+from . import zarr_codecs
 from .creation import no_room_error, require_room
 from .netcdf_gaps import NetcdfGaps, marking_bytes
 
@@ -51,10 +52,6 @@ STAT_BLOCK_BYTES = 512
 _PACKING = {"scale_factor": 1, "add_offset": 0}
 # The drivers with which HDF5 writes to the one file that it names. Others use memory, or several files.
 _PLAIN_DRIVERS = ("sec2", "stdio", "windows", "direct")
-_LOSSLESS_CODECS = (
-    "bytes", "transpose", "shuffle", "blosc", "bz2", "gzip", "lz4", "lzma", "pcodec", "zlib", "zstd",
-    "adler32", "crc32", "crc32c", "fletcher32", "jenkinslookup3",
-)  # fmt: skip
 _NO_ATTRIBUTE = "cqsa_no_such_attribute"
 
 
@@ -125,6 +122,10 @@ class DiskTarget(ABC):
 
         netCDF has none: it quantizes only the elements that it is given.
         """
+        return None
+
+    def integer_filter(self) -> str | None:
+        """The name of a filter that stores floats as integers, and so loses NaN and infinities; None if it has none."""
         return None
 
     def require_space(self) -> None:  # noqa: B027 - most libraries do not tell their size
@@ -245,6 +246,9 @@ class Hdf5Target(DiskTarget):
 
     def lossy_filter(self) -> str | None:
         return h5.filters.lossy_filter(self.array)
+
+    def integer_filter(self) -> str | None:
+        return h5.filters.integer_filter(self.array)
 
     def require_space(self) -> None:
         """Refuse only if the need is certain. With a filter, its size is not known."""
@@ -369,13 +373,10 @@ class ZarrTarget(DiskTarget):
         return LIBRARY_BYTES + ZARR_COPIES * write_bytes + ZARR_CHUNK_BYTES * inner_chunks
 
     def lossy_filter(self) -> str | None:
-        array = self.array
-        if hasattr(array, "compressors"):
-            codecs = [*array.filters, array.serializer, *array.compressors]
-        else:  # zarr-python 2
-            codecs = [*(array.filters or ()), array.compressor]
-        names = (type(codec).__name__.removesuffix("Codec") for codec in codecs if codec is not None)
-        return next((name for name in names if name.lower() not in _LOSSLESS_CODECS), None)
+        return zarr_codecs.lossy_filter(self.array)
+
+    def integer_filter(self) -> str | None:
+        return zarr_codecs.integer_filter(self.array)
 
 
 def _reusable_bytes(file: Any) -> int:

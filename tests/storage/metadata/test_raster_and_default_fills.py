@@ -19,6 +19,7 @@ from cqsa_arrays import ArgumentError
 from cqsa_arrays.calls.checks.misread_values import misread_values
 from cqsa_arrays.distributed import attend
 from cqsa_arrays.storage import describe_argument
+from cqsa_arrays.storage.libraries.labelled import _needs_decoding
 from cqsa_arrays.system.earlier_releases import Quirks
 
 RNG = np.random.default_rng(0)
@@ -495,3 +496,12 @@ def test_an_earlier_job_continues_unless_it_has_read_the_default_fill_value(firs
         return
     with pytest.raises(ArgumentError, match="netCDF's default _FillValue"):  # before it reads any block
         stop_job(X, X, v)
+
+
+@pytest.mark.parametrize("attributes", [{}, {"nodata": -9.0}])
+@pytest.mark.parametrize("last", [np.nan, 15 * 2.0**119])
+def test_the_search_for_fill_values_reads_a_broadcast_view_once(attributes, last):
+    """Reading all elements of this view would take weeks."""
+    values = np.broadcast_to(np.array([1.0, 2.0, last]), (1 << 50, 3))
+    variable = xr.DataArray(values, dims=DIMS, attrs=attributes)
+    assert _needs_decoding(variable, values, "bias") == (last > 0)
