@@ -21,6 +21,11 @@ def with_empty_rows(request: Request, attention: Attention) -> tuple[Request, At
     record = earlier_job(request)
     if record is not None and Quirks.of_version(record.package).gives_zero_for_empty_means:
         return request, attention
+    return replace(request, reduction=scored.with_nan_for_empty_rows()), with_padding(request, attention)
+
+
+def with_padding(request: Request, attention: Attention) -> Attention:
+    """Return ``attention`` with the ``query_lengths`` of the caller's mask."""
     if request.attention is None and isinstance(request.mask, Mask):
-        attention = replace(attention, query_lengths=query_lengths(request.mask))
-    return replace(request, reduction=scored.with_nan_for_empty_rows()), attention
+        return replace(attention, query_lengths=query_lengths(request.mask))
+    return attention

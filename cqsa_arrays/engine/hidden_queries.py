@@ -44,8 +44,11 @@ class HiddenQueries:
     @classmethod
     def of(cls, reduction: Reduction, attention: Attention, inputs: Inputs) -> HiddenQueries | None:
         """Return None if no query is hidden, or if the kernels give 0 anyway."""
-        if not Scored.of(reduction).empty_is_nan:
-            return None
+        return cls.of_attention(attention, inputs) if Scored.of(reduction).empty_is_nan else None
+
+    @classmethod
+    def of_attention(cls, attention: Attention, inputs: Inputs) -> HiddenQueries | None:
+        """Return None if no query is hidden."""
         condition = None
         if isinstance(attention.mask, Condition):
             queries = inputs.q.shape[2]
@@ -128,7 +131,7 @@ class HiddenRows:
             file.write_from(stored, run.position)
 
     def _flags(self, batch: Range, heads: Range, rows: Range) -> np.ndarray:
-        is_hidden = self.queries.flags(batch, heads, rows, partial(_read_column, self.inputs))
+        is_hidden = self.queries.flags(batch, heads, rows, partial(read_column, self.inputs))
         return is_hidden if self.missing is None else is_hidden & ~self.missing.within(rows)
 
 
@@ -177,7 +180,8 @@ def has_flag_per_query(source: TokenSource, queries: int) -> bool:
     return rows == queries and keys == 1
 
 
-def _read_column(inputs: Inputs, name: str, batch: Range, heads: Range, rows: Range) -> np.ndarray:
+def read_column(inputs: Inputs, name: str, batch: Range, heads: Range, rows: Range) -> np.ndarray:
+    """Return the flags of the queries in the mask array ``name``, as ``ReadFlags`` does."""
     source = inputs[name]
     batches, all_heads, _, keys = source.shape
     if batches == 1:

@@ -18,7 +18,7 @@ Every producer of a state follows these rules for edge cases:
 ==================================  ==============================  ================================
 a row whose scores are              has the state                   and ends as
 ==================================  ==============================  ================================
-none, or all -inf                   m = -inf, l = 0, acc = 0        output 0, lse -inf
+none, or all -inf                   m = -inf, l = 0, acc = 0        output 0 or NaN, lse -inf
 some -inf                           those keys weigh exactly 0      as without those keys
 with a +inf                         m = +inf, l = NaN, acc = NaN    NaN (inf - inf in the formula)
 with a NaN                          l = NaN; m is NaN or ignores it  NaN, through any later merge
@@ -70,24 +70,55 @@ def array_namespace(array: Array, argument: str = "array") -> ModuleType:
     )
 
 
-class _WithOrigin:
-    """Room for a note on the call that has computed the statistics. It is no field, so copies and pickles lack it."""
+class _WithNotes:
+    """Room for what the three arrays do not tell. These are no fields, so statistics that are built by hand lack them.
 
-    __slots__ = ("_origin",)
+    ``_origin`` describes the call that has computed the statistics. For ``_nan_rows``, see ``with_nan_rows``.
+    """
+
+    __slots__ = ("_nan_rows", "_origin")
 
 
 def set_origin(statistics: BlockStatistics, origin: object) -> None:
-    """Keep ``origin`` with new ``statistics``."""
+    """Keep ``origin`` with new ``statistics``. A copy or pickle gets the result of its method ``plain``."""
     object.__setattr__(statistics, "_origin", origin)
 
 
-def origin_of(statistics: BlockStatistics) -> object:
-    """Return what ``set_origin`` has kept, or None."""
+def origin_of(statistics: BlockStatistics) -> Any:
+    """Return what ``set_origin`` has kept, a dictionary for a copy, or None."""
     return getattr(statistics, "_origin", None)
 
 
+def with_nan_rows(statistics: BlockStatistics, flags: bool | Array) -> BlockStatistics:
+    """Return new ``statistics`` themselves, with the rows flagged whose output is NaN if they saw no key.
+
+    There is one flag for all rows, or an array like ``m``.
+    """
+    object.__setattr__(statistics, "_nan_rows", flags)
+    return statistics
+
+
+def _nan_rows_of(statistics: BlockStatistics) -> bool | Array:
+    flags = getattr(statistics, "_nan_rows", None)
+    if flags is not None:
+        return flags
+    acc = statistics.acc  # it was built by hand, perhaps from an output, which has NaN in such rows
+    return array_namespace(acc).isnan(acc[..., 0]) if acc.shape[-1] else False
+
+
+def _flagged_in_either(a: BlockStatistics, b: BlockStatistics) -> bool | Array:
+    """Return the ``_nan_rows_of`` a merge. A query counts as padding only if it is so for all of its keys."""
+    flags_a = _nan_rows_of(a)
+    flags_b = _nan_rows_of(b)
+    if flags_a is True or flags_b is False:
+        return flags_a
+    if flags_b is True or flags_a is False:
+        return flags_b
+    return flags_a | flags_b
+
+
 @dataclass(frozen=True, slots=True, eq=False)
-class BlockStatistics(_WithOrigin):
+class BlockStatistics(_WithNotes):
     """The partial result of attention over a subset of the keys, returned by `statistics`.
 
     Parameters
@@ -139,6 +170,19 @@ class BlockStatistics(_WithOrigin):
                 )
                 raise ArgumentError(name, found, expected, remedy, sentence=sentence)
 
+    def __getstate__(self) -> dict[str, Any]:
+        origin = origin_of(self)
+        if origin is not None and not isinstance(origin, dict):
+            origin = origin.plain()
+        nan_rows = getattr(self, "_nan_rows", None)
+        return {"acc": self.acc, "m": self.m, "l": self.l, "_nan_rows": nan_rows, "_origin": origin}
+
+    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
+        if isinstance(state, list):  # releases before 0.14 pickled a list of the fields, and gave 0 for all empty rows
+            state = dict(zip(("acc", "m", "l", "_nan_rows"), (*state, False), strict=True))
+        for name, value in state.items():
+            object.__setattr__(self, name, value)
+
     def __repr__(self) -> str:
         library = array_namespace(self.acc).__name__
         return f"<BlockStatistics of {library}: rows {self.m.shape}, Dv {self.acc.shape[-1]}, {self.acc.dtype}>"
@@ -166,7 +210,8 @@ class BlockStatistics(_WithOrigin):
     def output(self, dtype: Any = None, out: Array | None = None) -> Array:
         """Return the result of attention, ``acc / l``, with shape (..., rows, Dv).
 
-        It is 0 for a query that saw no key, even with a score of distances, for which `attention` gives NaN.
+        A query without any weight gets what `attention` gives: NaN with a score of distances, and 0 with dot products
+        or as padding. In statistics that were built by hand, it gets NaN if its ``acc`` is NaN, and otherwise 0.
 
         ``dtype`` is the dtype of the result, by default that of ``acc``. ``out`` is an optional array that receives the
         quotient, and must have the dtype of ``acc``. It may be ``acc`` itself, which makes the statistics invalid.
@@ -174,11 +219,15 @@ class BlockStatistics(_WithOrigin):
         self._check_out(out)
         # Do not warn of 0 / 0 in rows that saw no key, of NaN rows, or of overflow in a narrow dtype.
         with scope_of(self.acc), np.errstate(all="ignore"):
+            nan_rows = _nan_rows_of(self)
             if is_cupy(self.acc):
-                out = cuda_statistics.output(self, out)
+                out = cuda_statistics.output(self, nan_rows, out)
             else:
+                is_empty = self.saw_no_key
                 out = np.divide(self.acc, self.l[..., None], out=out)
-                out[self.saw_no_key] = 0
+                out[is_empty] = np.nan if nan_rows is True else 0
+                if not isinstance(nan_rows, bool):
+                    out[is_empty & nan_rows] = np.nan
             return out if dtype is None else out.astype(dtype, copy=False)
 
     @untraced
@@ -231,7 +280,8 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     -----
     ``merge(a, b)`` and ``merge(b, a)`` agree bit for bit, except for the payloads of NaNs. Merging three or more
     statistics in a different order changes only the rounding. If a query saw no key in one argument, its statistics are
-    copied unchanged from the other argument. That holds whatever its ``acc`` is, such as the NaN in an output file.
+    copied unchanged from the other argument. That holds whatever its ``acc`` is, such as the NaN in an output file. If
+    it saw no key in either, its ``output()`` is NaN if that of ``a`` or ``b`` is.
 
     References
     ----------
@@ -261,8 +311,8 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     if xp is not np:
         with scope_of(a.acc):
             if _place(b.acc) != _place(a.acc):  # copy through the host, which respects the current streams of both GPUs
-                b = BlockStatistics(*(xp.asarray(to_host(part)) for part in (b.acc, b.m, b.l)))
-            return BlockStatistics(*cuda_statistics.merge(a, b))
+                b = _on_current_gpu(b, xp)
+            return with_nan_rows(BlockStatistics(*cuda_statistics.merge(a, b)), _flagged_in_either(a, b))
     # Do not warn of NaN rows, or of -inf - -inf in rows that saw no key, which are replaced below.
     with np.errstate(all="ignore"):
         m, l, weight_a, weight_b = _merged_scalars(a, b)  # noqa: E741
@@ -272,16 +322,25 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     only_a, only_b = b.saw_no_key, a.saw_no_key
     acc = np.where(only_b[..., None], b.acc, np.where(only_a[..., None], a.acc, acc))
     acc[only_a & only_b] = 0  # an output file may have NaN there
-    return BlockStatistics(
+    merged = BlockStatistics(
         acc=acc,
         m=np.where(only_b, b.m, np.where(only_a, a.m, m)),
         l=np.where(only_b, b.l, np.where(only_a, a.l, l)),
     )
+    return with_nan_rows(merged, _flagged_in_either(a, b))
+
+
+def _on_current_gpu(state: BlockStatistics, cupy: ModuleType) -> BlockStatistics:
+    copy = BlockStatistics(*(cupy.asarray(to_host(part)) for part in (state.acc, state.m, state.l)))
+    with scope_of(state.acc):
+        flags = _nan_rows_of(state)
+    return with_nan_rows(copy, flags if isinstance(flags, bool) else cupy.asarray(to_host(flags)))
 
 
 def _in_float64(state: BlockStatistics) -> BlockStatistics:
     with scope_of(state.acc):
-        return BlockStatistics(*(part.astype("f8", copy=False) for part in (state.acc, state.m, state.l)))
+        wide = BlockStatistics(*(part.astype("f8", copy=False) for part in (state.acc, state.m, state.l)))
+        return with_nan_rows(wide, _nan_rows_of(state))
 
 
 def _merged_scalars(a: BlockStatistics, b: BlockStatistics) -> tuple[Array, Array, Array, Array]:

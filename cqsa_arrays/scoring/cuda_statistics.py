@@ -50,7 +50,11 @@ _merged_acc = cupy.ElementwiseKernel(
     preamble=_SAW_NO_KEY,
 )
 _output = cupy.ElementwiseKernel(
-    "T acc, T m, T l", "T out", "out = saw_no_key(m, l) ? T(0) : acc / l", "cqsa_output", preamble=_SAW_NO_KEY
+    "T acc, T m, T l, bool is_nan",
+    "T out",
+    "out = !saw_no_key(m, l) ? acc / l : is_nan ? T(__int_as_float(0x7fc00000)) : T(0)",
+    "cqsa_output",
+    preamble=_SAW_NO_KEY,
 )
 _lse = cupy.ElementwiseKernel("T m, T l", "T lse", "lse = m + log(double(l))", "cqsa_lse")
 
@@ -63,9 +67,10 @@ def merge(a: Any, b: Any) -> tuple[Any, Any, Any]:
     return _merged_acc(a.acc, *scalars_a, b.acc, *scalars_b), m, l
 
 
-def output(state: Any, out: Any | None) -> Any:
-    """Return ``state.output()``, in ``out`` if that is given."""
-    return _apply(_output, (state.acc, state.m[..., None], state.l[..., None]), out)
+def output(state: Any, nan_rows: Any, out: Any | None) -> Any:
+    """Return ``state.output()``, in ``out`` if that is given. ``nan_rows`` is one flag, or one for each row."""
+    is_nan = nan_rows if isinstance(nan_rows, bool) else nan_rows[..., None]
+    return _apply(_output, (state.acc, state.m[..., None], state.l[..., None], is_nan), out)
 
 
 def lse(state: Any, out: Any | None) -> Any:

@@ -1,5 +1,6 @@
 """With a score of distances, a query without any weight gets NaN. Hidden queries and dot products keep their 0."""
 
+import copy
 import pickle
 from contextlib import closing
 
@@ -219,10 +220,47 @@ def test_empty_rows_do_not_conceal_an_infinite_score(keywords, caplog):
 
 def test_other_operations_keep_their_values():
     keywords = {"score": GAUSSIAN, "mask": LATE}
-    assert kinds(cqsa.statistics(X, X, X + 1, **keywords).output()) == "00xxxxxx"
+    assert kinds(cqsa.statistics(X, X, X + 1, **keywords).acc) == "00xxxxxx"
     assert np.isneginf(cqsa.log_sum_exp(X, X, **keywords)[:2]).all()
     assert np.isfinite(cqsa.column_sums(X, X, **keywords)).all()
     assert kinds(cqsa.kernel_matrix(X * 3, X, score=compact) @ (X + 1)) == "xxx00000"
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_statistics_give_the_mean_of_attention(seed):
+    case = drawn_case(seed)
+    for _ in range(3):  # the later calls may be cached
+        statistics = cqsa.statistics(*case.arrays, **case.keywords)
+        case.check(statistics.output())
+    with by_executor():
+        case.check(cqsa.statistics(*saved(case.arrays), **case.keywords).output())
+    assert not statistics.acc[statistics.saw_no_key].any()
+    nothing = cqsa.BlockStatistics.empty(statistics.m.shape, statistics.acc.shape[-1], "f8")
+    twice = cqsa.merge(statistics, statistics)
+    for other in (twice, nothing.merge(statistics), copy.copy(statistics), pickle.loads(pickle.dumps(twice))):
+        case.check(other.output())
+    assert cqsa.verify(statistics, cqsa.statistics, *case.arrays, **case.keywords).passed
+
+
+def test_statistics_know_the_padding_of_several_batch_axes():
+    x = np.broadcast_to(X, (2, 2, 3, 8, 1)).copy()
+    column = np.random.default_rng(0).random((2, 2, 1, 8, 1)) < 0.6
+    for mask in (LATE & cqsa.lengths(8, queries=[8, 5, 1, 7]), LATE & column):
+        expected = cqsa.attention(x, x, x + 1, score=GAUSSIAN, mask=mask)
+        np.testing.assert_allclose(cqsa.statistics(x, x, x + 1, score=GAUSSIAN, mask=mask).output(), expected)
+
+
+def test_a_query_is_padding_only_if_it_is_so_for_all_pieces_of_its_keys():
+    first = cqsa.statistics(X, X, X + 1, score=GAUSSIAN, mask=cqsa.causal(-7) & cqsa.lengths(8, queries=2))
+    second = cqsa.statistics(X, X, X + 1, score=GAUSSIAN, mask=cqsa.causal(-3) & cqsa.lengths(8, queries=5))
+    assert kinds(first.merge(second).output()) == kinds(second.merge(first).output()) == "nnnxx000"
+    assert kinds(cqsa.statistics(X, X, X + 1, mask=LATE).output()) == "00xxxxxx"
+
+
+def test_statistics_that_earlier_releases_have_pickled_give_0():
+    statistics = cqsa.BlockStatistics.__new__(cqsa.BlockStatistics)
+    statistics.__setstate__([np.array([[np.nan], [2.0]]), np.array([-np.inf, 0.0]), np.ones(2)])
+    assert kinds(statistics.output()) == kinds(copy.deepcopy(statistics).output()) == "0x"
 
 
 def test_stored_empty_rows_merge_as_if_they_were_absent():
@@ -235,7 +273,8 @@ def test_stored_empty_rows_merge_as_if_they_were_absent():
     expected = cqsa.statistics(X, X, X + 1, score=GAUSSIAN, mask=LATE).output()
     for merged in (cqsa.merge(first, second), cqsa.merge(second, first)):
         assert np.isfinite(merged.acc).all()
-        np.testing.assert_allclose(merged.output(), expected, equal_nan=False)
+        np.testing.assert_allclose(merged.output(), expected, equal_nan=True)
+        assert kinds(merged.output()) == "nnxxxxxx"
 
 
 @pytest.mark.parametrize("durable", [False, True])

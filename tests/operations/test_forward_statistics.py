@@ -1,13 +1,18 @@
 """Statistics as ``forward``: those of other keywords are refused, and those of more keys are never replaced."""
 
+import copy
 import pickle
+import subprocess
+import sys
 
 import numpy as np
 import pytest
 from support.cases.dense import assert_close
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.statistics_origin import RECORD_FORMAT
 from cqsa_arrays.operations.backward import check_cost
+from cqsa_arrays.system.json_text import record_hash
 
 N = 36
 Q, K, V, GRAD = ARRAYS = np.random.default_rng(0).standard_normal((4, N, 4))
@@ -47,6 +52,79 @@ def test_statistics_serve_only_for_their_own_keywords(name):
         for other in KEYWORDS.keys() - {name}:
             with pytest.raises(cqsa.ArgumentError, match="the statistics were computed with another"):
                 cqsa.attention_backward(*ARRAYS, forward=forward, **KEYWORDS[other])
+
+
+@pytest.mark.parametrize("name", KEYWORDS)
+def test_a_copy_or_pickle_keeps_the_record(name):
+    forward = cqsa.statistics(Q, K, V, **KEYWORDS[name])
+    data = pickle.dumps(copy.deepcopy(forward))
+    assert data.count(b"cqsa_arrays") == 1  # the class of the statistics
+    for copied in (copy.copy(forward), pickle.loads(data)):
+        cqsa.attention_backward(*ARRAYS, forward=copied, **KEYWORDS[name])
+        for other in KEYWORDS.keys() - {name}:
+            with pytest.raises(cqsa.ArgumentError, match="the statistics were computed with another"):
+                cqsa.attention_backward(*ARRAYS, forward=copied, **KEYWORDS[other])
+    with pytest.raises(cqsa.ArgumentError, match="as if q, k or v had changed"):
+        cqsa.attention_backward(Q, K, V + 1, GRAD, forward=copied, **KEYWORDS[name])
+
+
+def test_the_digests_of_a_format_never_change():
+    """If this fails, raise RECORD_FORMAT: the pickles of right calls would be refused."""
+    names = [name for name in KEYWORDS if name != "none"]
+    records = [cqsa.statistics(Q, K, V, **KEYWORDS[name]).__getstate__()["_origin"]["attention"] for name in names]
+    assert (RECORD_FORMAT, record_hash(records)[:16]) == (1, "7d8e5e70d18e38ad")
+
+
+@pytest.mark.parametrize("change", [{"format": RECORD_FORMAT + 1}, {"unknown": 0}])
+def test_a_record_of_another_format_is_dropped(change):
+    state = cqsa.statistics(Q, K, V, causal=True).__getstate__()
+    forward = cqsa.BlockStatistics.__new__(cqsa.BlockStatistics)
+    forward.__setstate__(state | {"_origin": state["_origin"] | change})
+    by_hand = cqsa.BlockStatistics(forward.acc, forward.m, forward.l)
+    expected = cqsa.attention_backward(*ARRAYS, forward=by_hand)
+    assert_gradients(cqsa.attention_backward(*ARRAYS, forward=forward), expected)
+
+
+WITH_TABLES = """
+import pickle, sys, numpy as np, cqsa_arrays as cqsa
+x = np.random.default_rng(0).random((5000, 1))
+widths = cqsa.table(x[:, 0] + 1)
+keywords = {
+    "score": lambda squared_distance, key: -squared_distance / widths[key],
+    "mask": cqsa.segments(np.arange(5000) // 10),
+    "bias": cqsa.alibi(0.5),
+}
+"""
+
+
+@pytest.mark.slow
+def test_a_pickle_has_digests_of_tables_which_hold_in_another_process():
+    names = {}
+    exec(WITH_TABLES, names)
+    forward = cqsa.statistics(*[names["x"]] * 3, **names["keywords"])
+    data = pickle.dumps(forward)
+    assert len(data) < 3 * forward.m.nbytes + 5000
+    script = WITH_TABLES + "cqsa.attention_backward(x, x, x, x, forward=pickle.load(sys.stdin.buffer), **keywords)"
+    subprocess.run([sys.executable, "-c", script], input=data, check=True)
+
+
+@pytest.mark.parametrize("l", [0.0, 1.0, 2.5])
+@pytest.mark.parametrize("acc", [0.0, np.nan, 7.0])
+def test_verify_accepts_every_form_of_an_empty_row(tmp_path, acc, l):  # noqa: E741
+    mask = cqsa.lengths(N, queries=30)
+    forward = cqsa.statistics(Q, K, V, mask=mask)
+    forward.acc[30:] = acc
+    forward.l[30:] = l
+    forward = cqsa.BlockStatistics(forward.acc, forward.m, forward.l)
+    assert cqsa.verify(forward, cqsa.statistics, Q, K, V, mask=mask).passed
+    paths = [tmp_path / f"{number}.npy" for number in range(4)]
+    for path, array in zip(paths, ARRAYS, strict=True):
+        np.save(path, array)
+    cqsa.attention_backward(*paths, mask=mask, forward=forward, out=tmp_path / "right.h5")
+    assert cqsa.verify(tmp_path / "right.h5").passed
+    forward.m[3] = -np.inf  # this row has keys
+    cqsa.attention_backward(*paths, mask=mask, forward=forward, out=tmp_path / "wrong.h5")
+    assert cqsa.verify(tmp_path / "wrong.h5").verdict == "failed"
 
 
 @pytest.mark.parametrize(

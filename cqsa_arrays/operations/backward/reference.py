@@ -104,9 +104,10 @@ def exact_sums(sample: Sample) -> dict[str, Expected]:
     # The weights of a query add up to 1 if its stored statistics are right. So their total checks l, or else m.
     sums["total"] = _Sums(queries, query_heads, 1)
     statistic = "l" if "l" in sample.outputs.named else "m"
-    stored = np.empty((*query_heads, len(queries), 1))
+    stored, stored_m = np.empty((2, *query_heads, len(queries), 1))
     for head in sample.each_head():
         stored[head.place] = read_tokens(sample.outputs[statistic], head.batch, head.head, queries)
+        stored_m[head.place] = read_tokens(sample.outputs["m"], head.batch, head.head, queries)
         _add_head(sample, head, queries, keys, sums)
     values = {output: output_sums.running.values for output, output_sums in sums.items()}
     if v is not None:  # a sum over keys turns most infinities into NaN, so such deltas are computed again
@@ -118,7 +119,9 @@ def exact_sums(sample: Sample) -> dict[str, Expected]:
     total = expected.pop("total")
     # Correct the stored statistic by the total. Without l, m is the log-sum-exp.
     if statistic == "l":
-        corrected = replace(total, values=stored * total.values, allowed=stored[..., 0] * total.allowed)
+        is_empty = (stored_m == -np.inf) & (stored >= 0) & (total.values == 0)  # as in ``saw_no_key``, any l is right
+        totals = np.where(is_empty, 1.0, total.values)
+        corrected = replace(total, values=stored * totals, allowed=stored[..., 0] * total.allowed)
     else:
         # A total near 0 may be right if scores are huge, and its logarithm would be out of all bounds.
         is_explained = np.abs(total.values - 1) <= total.allowed[..., None]
