@@ -74,7 +74,7 @@ class CallState:
     device_reason: str = ""  # why "auto" has become "cpu"
     has_checked_units: bool = False
     has_implied_dtype: bool = False  # the caller has not named the request's dtype, so it does not set the arithmetic
-    keeps_float32_results: bool = False  # only a large bias has made the arithmetic float64
+    keeps_float32_results: bool = False  # only a large bias or distant points have made the arithmetic float64
     computes_differences: bool = False  # windows over sorted positions stay conditions, to fit a small budget
     expected_runs: int = 1  # how often the plan will run with new values; these runs share the cost of one first pass
     keeps_points: bool = False  # the pass is checked for a kernel matrix, which cannot sort through files

@@ -165,7 +165,7 @@ def test_an_earlier_job_in_float32_starts_over_only_if_it_is_wrong(is_wrong, mon
         stop_job("x.npy", "x.npy", "x.npy", bias="bias.npy", causal=True)
     monkeypatch.setattr("cqsa_arrays.calls.inputs.open_inputs.__version__", "a later one")
     if is_wrong:
-        with pytest.raises(cqsa.StorageError, match="its bias or tables need float64"):
+        with pytest.raises(cqsa.StorageError, match="its scores need float64"):
             cqsa.resume("out.h5")
     else:
         cqsa.resume("out.h5")
@@ -236,7 +236,7 @@ def in_files(keywords):
 @pytest.mark.parametrize("name", ROUND_NUMBERS)
 def test_an_earlier_job_that_has_rounded_such_sums_starts_over(name, as_earlier_release):
     as_earlier_release(stop_job, "x.npy", "x.npy", "x.npy", **in_files(ROUND_NUMBERS[name]))
-    with pytest.raises(cqsa.StorageError, match="its bias or tables need float64"):
+    with pytest.raises(cqsa.StorageError, match="its scores need float64"):
         cqsa.resume("out.h5")
 
 

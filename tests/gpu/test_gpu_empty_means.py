@@ -121,3 +121,27 @@ def test_a_second_attempt_counts_anew(monkeypatch, caplog):
     assert len(attempts) == 2
     assert "missing values were read as NaN" in caplog.text
     assert "hidden already" not in caplog.text
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.mock_ci(cases="2")
+def test_statistics_give_the_mean_of_attention(seed):
+    case = drawn_case(seed, queries=20, keys=24)
+    statistics = cqsa.statistics(*map(cupy.asarray, case.arrays), **case.keywords)
+    out = statistics.output()
+    stored = cqsa.BlockStatistics(out, statistics.lse(), cupy.ones_like(statistics.l))
+    for result in (out, statistics.merge(stored).output(), stored.merge(stored).output()):
+        case.check(result)
+
+
+def test_distant_points_keep_their_weight():
+    def inverse_distance(squared_distance):
+        return -0.5 * np.log(squared_distance)
+
+    for size in (1, 1, 1, 1e20):  # the last call must not replay the others
+        q = cupy.full((3, 1), -size, "f4")
+        k = cupy.asarray(size * np.array([[0], [1], [3]], "f4"))
+        lse = cqsa.log_sum_exp(q, k, score=inverse_distance)
+        product = cqsa.kernel_matrix(q, k, score=inverse_distance) @ cupy.ones(3, "f4")
+        assert lse.dtype == product.dtype == "float32"
+        np.testing.assert_allclose([np.exp(lse.get()), product.get()], 1.75 / size, 1e-5)

@@ -32,6 +32,7 @@ from ...system.errors import KernelError
 from ..first_pass import is_large
 from ..masks import is_column
 from ..outputs.out_arrays import given_arrays
+from ..point_range import are_moderate, reads_squared_distances
 from ..request import Pass, Pending, Request, Scoring
 from ..scores import has_large_bias
 from ..whole_call import InputKey, WholeCall, copied_to, plan_whole
@@ -100,6 +101,7 @@ class Family:
     views: tuple[tuple[str, View], ...]
     copied: tuple[CachedInput, ...]
     reads_points: bool
+    reads_distances: bool  # in float32, for a formula
     results: tuple[_Result, ...]
     compute_dtype: np.dtype
     hidden: HiddenQueries | None
@@ -139,6 +141,8 @@ class Family:
             is_in_doubt = self.reads_points and not self.kernel.has_moderate_points(inputs)
             if is_in_doubt and np.isnan(inputs["q"]).any():  # the kernel would give up, but only after its work
                 return None
+            if self.reads_distances:
+                is_in_doubt = not are_moderate(inputs["q"], inputs["k"], inputs["q"].shape[3])
             if is_in_doubt and needs_other_plan(self.request, attention.score, self.inputs, arrays):
                 return None
             results = self._launch(member, attention, inputs)
@@ -235,6 +239,7 @@ def family_of(
     batch, heads, _, _ = checked.rows.shape
     views = {key.name: _view_for(each.layout) for key, each in inputs.items() if not key.is_copy}
     libraries = call.library_of_result.items()
+    has_formula = reads_squared_distances(reduction, checked.attention.score)
     return Family(
         kernel=kernel,
         request=Request(
@@ -251,6 +256,7 @@ def family_of(
         views=tuple((name, view) for name, view in views.items() if view is not None),
         copied=tuple(each for key, each in inputs.items() if key.is_copy),
         reads_points=reads_magnitudes(request.reduction),
+        reads_distances=has_formula and call.compute_dtype == np.float32,
         results=tuple(_Result.of(output, reduction, call.compute_dtype) for output in checked.outputs),
         compute_dtype=call.compute_dtype,
         hidden=steps[-1].hidden,

@@ -17,6 +17,7 @@ from ...storage.sources.inputs import Inputs
 from ...storage.sources.source import MemorySource
 from ...system.addresses import address_of
 from ..inputs.large_integers import has_large_integers
+from ..point_range import distances_leave_float32, reads_squared_distances
 from ..request import Request
 from ..whole_call import InputKey
 
@@ -74,9 +75,12 @@ def has_wide_integers(request: Request, arrays: Mapping[str, Any]) -> bool:
 def needs_other_plan(request: Request, score: Score, inputs: Iterable[CachedInput], arrays: Mapping[str, Any]) -> bool:
     """Whether the elements of q and k need float64, or are integers that even float64 would round."""
     may_round = has_wide_integers(request, arrays)
-    if not (may_round or reads_magnitudes(request.reduction)):
+    has_formula = reads_squared_distances(request.reduction, score)
+    if not (may_round or has_formula or reads_magnitudes(request.reduction)):
         return False
     points = {each.name: each.source(arrays) for each in inputs if each.name in ("q", "k")}
     if may_round and has_large_integers(score, points):
         return True
+    if has_formula:
+        return distances_leave_float32(Inputs(**points), is_masked=request.has_mask_or_bias)
     return Scored.of(request.reduction).needs_float64(Inputs(**points), score, is_masked=request.has_mask_or_bias)

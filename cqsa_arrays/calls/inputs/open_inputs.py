@@ -240,7 +240,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
             bias = inputs.bias and masks.usable_pairs(as_given(inputs.bias), given["bias"], wide)
             return request, inputs.updated(**wide.named).updated(bias=bias), attention
         if record.package != __version__ and scores.exceeds_float32(reduction, attention, inputs, counts_mask=False):
-            raise misread_job_error(request.state.call_out or os.fspath(request.out), "its bias or tables need float64")
+            out = request.state.call_out or os.fspath(request.out)
+            raise misread_job_error(out, "its scores need float64")
     scores.watch_rounded_bias(reduction, inputs.bias)
     return request, inputs, attention
 
@@ -261,7 +262,7 @@ def _matched(given: dict[str, Argument], request: Request) -> dict[str, Argument
 
 
 def _trusts_columns_in_files(request: Request) -> bool:
-    """Whether the columns of q and k in files may have other names: a command says so, or a job has begun with them.
+    """Whether columns in files may have other names: a command says so, or a job has begun with them.
 
     A job of an earlier release has begun without that check. ``earlier_jobs`` makes it for a stored request.
     """
@@ -281,7 +282,7 @@ def with_matched_parameters(request: Request) -> Request:
         return request
     inputs = request.opened_qkv()
     mask = match_parameters(request.mask, inputs, request.layout)
-    score = match_parameters(request.score, inputs, request.layout)
+    score = match_parameters(request.score, inputs, request.layout, partial(_trusts_columns_in_files, request))
     distance_bias = match_parameters(request.distance_bias, inputs, request.layout)
     return replace(request, mask=mask, score=score, distance_bias=distance_bias)
 

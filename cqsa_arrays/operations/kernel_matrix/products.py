@@ -22,6 +22,7 @@ from ...calls.prepare import wait_for_inputs
 from ...calls.request import LongCall, Pass
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
+from ...scoring.expressions.formula import adds_large_table
 from ...skipping.inputs.scratch import closing_files_on_error
 from ...storage import converted
 from ...storage.sources.inputs import Inputs
@@ -50,6 +51,12 @@ class _Variant(NamedTuple):
     dtype: np.dtype
 
 
+def _is_widened_for_distances(checked: Pass) -> bool:
+    """Whether only the distances of its points need float64. A large term would overflow in a product of float32."""
+    formula = checked.attention.score.formula
+    return checked.request.state.keeps_float32_results and formula is not None and not adds_large_table(formula)
+
+
 class Products:
     """The products of the matrix of a ``checked`` pass, whose inputs q and k are copied. Any thread may call it.
 
@@ -74,14 +81,15 @@ class Products:
         request = replace(request, arguments={}, score=None)  # so that the caller's arrays can be freed
         self._checked = replace(checked, request=request, inputs=Inputs(q=x, k=y), rows=x)
 
-        self.dtype = np.dtype(dtype)
+        self._arithmetic = np.dtype(dtype)
+        self.dtype = np.dtype(np.float32) if _is_widened_for_distances(checked) else self._arithmetic
         self.shape = x.shape[2], y.shape[2]
         self.is_symmetric = x is y and checked.attention.transposed() == checked.attention
         # If more than one variant can occur, the two that were used last share the budget.
         self._max_multipliers = 1 if self.is_symmetric and dtype == "float64" else 2
         self._long_call = LongCall(budget_share=self._share)
         # Between products, each search by terms may keep part of what the points leave of their shares.
-        point_bytes = sum(math.prod(points.shape) for points in (x, y)) * self.dtype.itemsize
+        point_bytes = sum(math.prod(points.shape) for points in (x, y)) * self._arithmetic.itemsize
         self._kept_bytes = (2 * room_bytes - point_bytes) // self._max_multipliers
         self._multipliers: dict[_Variant, Multiplier] = {}
         # Only a formula can make entries infinite. They show in any product, so one of each variant is inspected.
@@ -90,16 +98,16 @@ class Products:
         self._accuracies: dict[_Variant, Accuracy] = {}
         self._term_products: dict[_Variant, TermProducts] = {}  # for the multipliers that have sorted on the CPU
         self._lock = threading.Lock()
-        self._multiplier(_Variant(False, self.dtype))
+        self._multiplier(_Variant(False, self._arithmetic))
 
     def multiply(self, vectors: Vectors, axis: int, *, transposed: bool) -> Any:
         """Return the product of the matrix, or of its transpose, with ``vectors.columns(axis)``.
 
         The product is on the host, unless the GPU of the vectors has computed it without the executor.
         """
-        if vectors.dtype == np.float32 and vectors.gpu is None and is_wide(vectors.columns(axis)):
+        if vectors.dtype == np.float32 and self._needs_float64(vectors, axis):
             wide = self.multiply(vectors._replace(dtype=np.dtype(np.float64)), axis, transposed=transposed)
-            with np.errstate(over="ignore", under="ignore"):
+            with scope_of(wide), np.errstate(over="ignore", under="ignore"):
                 return wide.astype(np.float32)
         variant = _Variant(transposed and not self.is_symmetric, vectors.dtype)
         with self._lock:
@@ -118,6 +126,9 @@ class Products:
             if self._may_have_infinite_entries and variant not in self._inspected:
                 self._inspect(variant, v, product)
             return product
+
+    def _needs_float64(self, vectors: Vectors, axis: int) -> bool:
+        return self._arithmetic == np.float64 or (vectors.gpu is None and is_wide(vectors.columns(axis)))
 
     def _move_to_cpu(self, error: Exception) -> None:
         """Compute all further products on the CPU. The GPU may have become full since "auto" chose it."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cache
@@ -195,8 +195,14 @@ def _feature_order(labels: Any, argument: str, feature: str, earlier: list[tuple
     return None
 
 
-def match_parameters(mask_or_score: Any, inputs: Mapping[str, Argument], layout: str | None) -> Any:
-    """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of the open q, k and v."""
+def match_parameters(
+    mask_or_score: Any, inputs: Mapping[str, Argument], layout: str | None,
+    trusts_files: Callable[[], bool] = lambda: False,
+) -> Any:  # fmt: skip
+    """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of the open q, k and v.
+
+    ``trusts_files`` is that of ``check_column_names``.
+    """
     if recipe_of(mask_or_score) is None:
         return mask_or_score
     axes = _axes_of_inputs(inputs, layout)
@@ -211,7 +217,33 @@ def match_parameters(mask_or_score: Any, inputs: Mapping[str, Argument], layout:
     for value in values:
         for is_transposed in sorted(uses[id(value)]):
             rebuilt[id(value), is_transposed] = _rebuild(_recipe(value), rebuilt, axes, is_transposed=is_transposed)
+        for argument, labels in _labels_of_columns(_recipe(value)):
+            _check_names_of_columns(labels, argument, axes, trusts_files)
     return rebuilt[id(mask_or_score), False]
+
+
+def _labels_of_columns(recipe: Recipe) -> Iterator[tuple[str, Any]]:
+    """Yield the name and the labels of each parameter that has a number for each column, such as bandwidths."""
+    if recipe.function is with_file_labels:
+        for parameter in recipe.arguments["parameters"]:
+            if parameter.partners[-1] in _COLUMNS:
+                yield parameter.argument, parameter.axes[-1].labels
+        return
+    for name, partners in recipe.partners.items():
+        array: Any = recipe.arguments.get(name)
+        if partners[-1] in _COLUMNS and has_labels(array) and array.ndim:
+            yield name, describe_argument(array, name).indexes[-1]
+
+
+def _check_names_of_columns(
+    labels: Any, argument: str, axes: Mapping[str, _Axes], trusts_files: Callable[[], bool]
+) -> None:
+    """Raise ArgumentError if these ``labels`` and the columns of q or of k have different text names."""
+    for name in "qk":
+        wanted = axes[name].labels_of("d")
+        if labels is not None and wanted is not None and len(labels) == len(wanted):
+            with comparing(argument, name):
+                check_column_names(labels, wanted, argument, name, trusts_files)
 
 
 def match_transposed_mask(array: Argument, inputs: Mapping[str, Argument], layout: str | None) -> Argument | None:

@@ -59,7 +59,7 @@ def check_column_order(labels: Any, wanted: Any, argument: str, partner: str) ->
 
 
 def check_column_names(labels: Any, wanted: Any, argument: str, partner: str, trusts_files: Callable[[], bool]) -> None:
-    """Raise ArgumentError if the columns of q and k have text names that differ in more than their case and order.
+    """Raise ArgumentError if the columns of two arrays have text names that differ in more than their case and order.
 
     ``trusts_files`` says whether names in files may differ all the same. It is asked only if they do.
     """

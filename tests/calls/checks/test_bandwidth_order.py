@@ -82,7 +82,21 @@ def test_labels_of_bandwidths_must_be_those_of_the_columns(labels, in_file, tmp_
         widths.rename("h").to_xarray().to_netcdf(tmp_path / "h.nc")
         return cqsa.gaussian(f"{tmp_path}/h.nc:/h")
 
-    with pytest.raises(cqsa.ArgumentError, match="the bandwidths have no names"):
+    with pytest.raises(cqsa.ArgumentError, match="the bandwidths have no names" if 0 in labels else "other names"):
         cqsa.log_sum_exp(TURNED, K, score=score(pd.Series(WIDTHS, labels)))
     result = cqsa.log_sum_exp(TURNED, K, score=score(pd.Series(WIDTHS, K.columns)[TURNED.columns]))
     np.testing.assert_allclose(result, cqsa.log_sum_exp(Q, K, score=cqsa.gaussian(WIDTHS)))
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_bandwidths_need_the_names_of_the_columns(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    widths = pd.Series(WIDTHS, ["z_km", "x_km", "y_km"])
+    labelled = xarray.DataArray(widths.rename_axis("axis"), name="h")
+    labelled.to_netcdf("h.nc")
+    for q, k in ((Q, K), (Q.values, K), (Q, K.values), (pd.DataFrame(Q.values), K)):
+        for bandwidth in (widths, labelled, "h.nc:/h"):
+            with pytest.raises(cqsa.ArgumentError, match=r"bandwidth: its columns .* have other names"):
+                OPERATIONS[name](q, k, score=cqsa.gaussian(bandwidth))
+    without_names = OPERATIONS[name](Q.values, K.values, score=cqsa.gaussian(widths))
+    np.testing.assert_array_equal(np.array(without_names), OPERATIONS[name](Q, K, score=cqsa.gaussian(widths.values)))
