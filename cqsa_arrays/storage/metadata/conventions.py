@@ -216,21 +216,24 @@ def trusting_scale_factors(check_inputs: str) -> Iterator[None]:
 
 
 def refuse_lone_scale_factor(array: Any, location: str, argument: str) -> None:
-    """Raise ArgumentError for floats in HDF5 with a scale_factor, unless dimensions or a fill value show CF's meaning.
+    """Raise ArgumentError for floats with a scale_factor, unless dimensions or a fill value show CF's meaning.
 
     The snapshots of cosmology give that name to the expansion of the universe.
     """
-    dataset = dataset_behind(array)
-    if dataset is None or _TRUSTS_SCALE_FACTORS.get() or is_variable(dataset) or scales_of(dataset):
+    is_zarr = library_of(array) == "zarr"
+    stored = array if is_zarr else dataset_behind(array)
+    if stored is None or _TRUSTS_SCALE_FACTORS.get():
         return
-    if any(normalize(name) in FILLS + NO_DATA for name in dataset.attrs):
+    has_dimensions = zarr_dimensions(stored) if is_zarr else is_variable(stored) or scales_of(stored)
+    if has_dimensions or any(normalize(name) in FILLS + NO_DATA for name in stored.attrs):
         return
-    found = f"floats in {location} with the attribute scale_factor = {shown(dataset.attrs['scale_factor'])}"
+    found = f"floats in {location} with the attribute scale_factor = {shown(stored.attrs['scale_factor'])}"
     sentence = f"it has {found}, which may pack them as in netCDF, or only describe them"
+    unpacking = "name its dimensions" if is_zarr else "pass the variable that netCDF4 opens"
     remedy = (
-        "To use the stored numbers, open it with h5py and pass dataset[...], or rename the attribute. To unpack them,"
-        " pass the variable that netCDF4 opens, or declare a fill value: dataset.attrs['nodata'] = np.nan. If an"
-        " earlier release has rightly unpacked them, resume or verify its job with check_inputs set to trust."
+        f"To use the stored numbers, open it with {library_of(stored)} and pass dataset[...], or rename the attribute."
+        f" To unpack them, {unpacking}, or declare a fill value: dataset.attrs['nodata'] = np.nan. If an earlier"
+        " release has rightly unpacked them, resume or verify its job with check_inputs set to trust."
     )
     raise ArgumentError(argument, found, "numbers with one meaning", remedy, sentence=sentence)
 
@@ -304,6 +307,33 @@ def names_bfloat16(attribute: object) -> bool:
 def is_read_by_xarray(array: Any) -> bool:
     """Whether ``array`` is a variable that xarray has read from a file. Arithmetic drops its ``encoding``."""
     return library_of(array) == "xarray" and "dtype" in getattr(array, "encoding", ())
+
+
+def zarr_dimensions(array: Any) -> Any:
+    """Return the names that a Zarr array states for its dimensions; None if it has none."""
+    metadata = getattr(array, "metadata", None)  # zarr-python 2 has none
+    return getattr(metadata, "dimension_names", None) or array.attrs.get("_ARRAY_DIMENSIONS")
+
+
+def limits_ignored_by_netcdf4(variable: Any) -> dict[str, Any]:
+    """Return the attributes that give a ``variable`` of netCDF4 a valid range, which it does not mask."""
+    first = joined_variables(variable)[0]
+    limits = {
+        name: value
+        for name, value in attributes_of(first).items()
+        if normalize(name) in _LIMITS and is_mark(name, value) and not _has_no_effect(normalize(name), value, first)
+    }
+    if not first.mask:
+        return limits
+    applied = [name for name in _CF_LIMITS if name in limits and _is_exact_in(limits[name], first.dtype)]
+    if "valid_range" in applied and np.size(limits["valid_range"]) == 2:  # it replaces the other two
+        applied = ["valid_range"]
+    return {name: value for name, value in limits.items() if name not in applied}
+
+
+def _is_exact_in(value: Any, dtype: np.dtype) -> bool:
+    with np.errstate(over="ignore", invalid="ignore"):
+        return bool(np.array_equal(np.asarray(value).astype(dtype), value))
 
 
 def has_zero_fill(array: Any) -> bool:

@@ -26,7 +26,9 @@ from .conventions import (
     has_zero_fill,
     is_mark,
     is_read_by_xarray,
+    joined_variables,
     library_of,
+    limits_ignored_by_netcdf4,
     no_data_attributes,
     normalize,
     owner_of_attributes,
@@ -201,6 +203,9 @@ class Encoding:
     def decoded(self, stored: np.ndarray, label: str) -> np.ndarray:
         """Return the values of ``stored`` elements in a new array. Raises as ``decode``."""
         numbers = self.numbers(np.asanyarray(stored))
+        if self.limits and np.ma.is_masked(numbers):  # only the elements that are not masked must be valid
+            self.decoded(np.ma.compressed(stored), label)
+            return replace(self, limits=()).decoded(stored, label)
         with np.errstate(over="ignore", invalid="ignore"):
             values = numbers.astype(self.dtype)
         self.decode(np.asarray(numbers), np.asarray(values), label)
@@ -306,7 +311,8 @@ def encoding_of(
     if no_data and library_of(dataset) in (*STORING_LIBRARIES, "netCDF4"):
         refuse_gain(dataset, location, argument)
     has_doubtful_zeros = has_zero_fill(array) and (argument in VECTOR_INPUTS or bool(attributes.keys() & CF_SCALING))
-    if not attributes and not implied_fills and not no_data and not has_doubtful_zeros:
+    ignored_limits = _netcdf4_limits(array) if library_of(array) == "netCDF4" and dtype.kind in "iuf" else []
+    if not (attributes or implied_fills or no_data or has_doubtful_zeros or ignored_limits):
         return None
     marks = {name: value for name, value in attributes.items() if is_mark(name, value)}
     packing = {name: value for name, value in attributes.items() if name not in marks}
@@ -338,11 +344,35 @@ def encoding_of(
     fills += [fill for fill in implied_fills if fill.number not in stated_numbers]
     limits = [stored_limits(name, value, encoding) for name, value in marks.items() if normalize(name) not in FILLS]
     doubts = (Doubt(ZERO_FILL, 0),) if has_doubtful_zeros else ()
-    encoding = replace(encoding, fills=tuple(fills), limits=tuple(limits), doubts=doubts)
+    encoding = replace(encoding, fills=tuple(fills), limits=(*limits, *ignored_limits), doubts=doubts)
     if not is_as_xarray:
         return encoding
     numbers = [encoding.scale, encoding.offset, *sorted(fill.number for fill in fills if not fill.was_ignored)]
     return replace(encoding, fingerprint=f"{encoding.number_dtype.name} {encoding.dtype.name} {numbers}")
+
+
+def _netcdf4_limits(variable: Any) -> list[Limits]:
+    """Return the valid ranges that netCDF4 ignores, in the numbers that it shows."""
+    attributes = limits_ignored_by_netcdf4(variable)
+    if not attributes:
+        return []
+    first = joined_variables(variable)[0]
+    packing = {name: value for name, value in attributes_of(first).items() if name in CF_SCALING and first.scale}
+    packing = {name: value for name, value in packing.items() if _is_valid(name, value, first.dtype)}
+    encoding = _unpacking(packing, first.dtype, {}, is_packed=bool(packing.keys() - {"_Unsigned"}))
+    return [_as_shown(stored_limits(name, value, encoding), encoding) for name, value in attributes.items()]
+
+
+def _as_shown(limits: Limits, encoding: Encoding) -> Limits:
+    """Unpack ``limits``, with room for the rounding of netCDF4's arithmetic, which may be in float32."""
+    if not encoding.is_packed:
+        return limits
+    offset = encoding.offset or 0
+    low, high = sorted(limit * (encoding.scale or 1) + offset for limit in (limits.low, limits.high))
+    rounding = 2 * float(np.finfo(np.float32).eps)
+    low -= rounding * (abs(low) + abs(offset))
+    high += rounding * (abs(high) + abs(offset))
+    return limits._replace(low=low, high=high)
 
 
 def unapplied_type(array: Any, dtype: np.dtype, encoding: Encoding | None) -> UnappliedType | None:

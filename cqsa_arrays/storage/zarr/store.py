@@ -40,6 +40,7 @@ from ..metadata.conventions import (
     nan_fill_of,
     refuse_nullable_column,
     stated_calendar,
+    zarr_dimensions,
 )
 from ..metadata.encoding import Encoding, encoding_of, unapplied_type
 from ..metadata.layout_attribute import StatedLayout, stated_layout
@@ -292,7 +293,7 @@ def stored(
 def dimensions(array: Any) -> tuple[str, ...] | None:
     """Return the names of the dimensions; None unless each axis has one. Version 2 has them as xarray stores them."""
     require_zarr_3("array")
-    names = getattr(array.metadata, "dimension_names", None) or array.attrs.get("_ARRAY_DIMENSIONS")
+    names = zarr_dimensions(array)
     are_strings = isinstance(names, (list, tuple)) and all(isinstance(name, str) for name in names)
     return tuple(names) if are_strings and len(names) == array.ndim else None
 

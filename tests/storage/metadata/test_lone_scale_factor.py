@@ -1,4 +1,4 @@
-"""A scale_factor of floats in plain HDF5 may be the expansion of the universe, so it is refused."""
+"""A scale_factor of floats in plain HDF5 or Zarr may be the expansion of the universe, so it is refused."""
 
 import h5netcdf
 import h5py
@@ -50,6 +50,17 @@ def test_each_route_refuses_it(use, dtype):
                 use(x)
 
 
+@pytest.mark.parametrize("zarr_format", [2, 3])
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+def test_zarr_follows_the_same_rule(use, zarr_format):
+    array = zarr.create_array("x.zarr", data=X, attributes={"scale_factor": 0.5}, zarr_format=zarr_format)
+    for x in ("x.zarr", array):
+        with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+            use(x)
+    array.attrs["nodata"] = np.nan
+    assert_read_as("x.zarr", X / 2)
+
+
 def test_convert_refuses_it(capsys):
     assert main(["convert", write(), "-o", "out.h5"]) != 0
     assert "scale_factor = 0.5" in capsys.readouterr().err
@@ -71,20 +82,22 @@ def test_integers_and_floats_with_a_fill_value_are_unpacked():
     assert_read_as(write(scale_factor=1.0, add_offset=3.0), X + 3)
 
 
-def test_floats_with_dimensions_or_in_zarr_are_unpacked():
+def test_floats_with_dimensions_are_unpacked():
     with netCDF4.Dataset("x.nc", "w") as file:
         file.createDimension("n", 20)
         file.createDimension("d", 3)
         file.createVariable("x", "f8", ("n", "d"))[:] = X
         file["x"].scale_factor = 0.5
-    zarr.create_array("x.zarr", data=X, attributes={"scale_factor": 0.5})
+    zarr.create_array("x.zarr", data=X, attributes={"scale_factor": 0.5}, dimension_names=["n", "d"])
+    attributes = {"scale_factor": 0.5, "_ARRAY_DIMENSIONS": ["n", "d"]}
+    zarr.create_array("x2.zarr", data=X, attributes=attributes, zarr_format=2, fill_value=None)
     name = write()
     with h5py.File("snap.h5", "r+") as file:  # as old releases of netCDF write them
         for axis, length in enumerate(X.shape):
             scale = file.create_dataset(f"axis{axis}", data=np.arange(length))
             scale.make_scale()
             file["x"].dims[axis].attach_scale(scale)
-    for v in ("x.nc:/x", "x.zarr", name):
+    for v in ("x.nc:/x", "x.zarr", "x2.zarr", name):
         assert_read_as(v, X / 2)
 
 
