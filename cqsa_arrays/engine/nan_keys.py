@@ -1,7 +1,7 @@
 """Refuse a key whose vector, bias or table is NaN. Its score would rank first for every query that sees it.
 
 Only rows whose best score is NaN are examined, so other calls read nothing again. A query with NaN, or a formula that
-gives NaN for some pair, may also cause such a row. These are not refused.
+gives NaN for some pair, may also cause such a row. These are not refused, but such a query gets the indices -1.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ..scoring.expressions.tree import Node, variables_of
 from ..scoring.ranges import Range
 from ..storage import TokenSource
 from ..storage.base.chunk_grid import ChunkGrid
+from ..storage.base.scanning import SCAN_ELEMENTS
 from ..storage.integrity.broadcast import broadcast_axes
 from ..storage.sources.inputs import Inputs
 from ..storage.sources.pair_arrays import MIN_READ_KEYS, PairArray, runs_of
@@ -29,8 +30,6 @@ from ..system.errors import ElementError
 from ..system.gpu_scope import to_host
 from ..system.wording import Advice, Phrase
 
-# Queries with NaN mostly list the same few keys. Up to this many are read before any query is.
-FEW_KEYS = 16
 # A run stops looking at unfinished rows once this many have had NaN for another reason.
 MAX_EARLY_ROWS = 256
 
@@ -85,11 +84,16 @@ class NanKeys:
         self._early_lock = threading.Lock()
 
     def check(self, best: Mapping[str, Any], batch: int = 0, head: int = 0, row: int = 0) -> None:
-        """Raise ElementError for the ``best`` keys of finished rows, which begin at these indices."""
+        """Raise ElementError for the ``best`` keys of finished rows, which begin at these indices.
+
+        Queries with NaN lose their keys. On a GPU, the kernel has seen to that.
+        """
         for pairs in self._nan_pairs(best, batch, head, row):
-            if self._has_few_keys(pairs) and self._first_error(pairs) is None:
-                continue
-            self._refuse(pairs.where(~self._has_nan_query(pairs)))
+            has_nan_query = self._has_nan_query(pairs)
+            self._refuse(pairs.where(~has_nan_query))
+            if has_nan_query.any():
+                blank = pairs.where(has_nan_query)
+                _blank(best, blank.batch - batch, blank.head - head, blank.row - row)
 
     def watching(self, part: Part, state: Mapping[str, np.ndarray]) -> Part:
         """Return ``part`` so that it checks some rows of its ``state`` while a CPU computes it.
@@ -138,12 +142,6 @@ class NanKeys:
             pairs = _Pairs(entries + batch, heads + head, rows + row, keys).where(keys >= 0)
             if len(pairs.row):
                 yield pairs
-
-    def _has_few_keys(self, pairs: _Pairs) -> bool:
-        if self._bias is not None and _varies_along(self._bias, "n"):
-            return False
-        heads = pairs.batch * self._problem.query_heads + pairs.head
-        return len(np.unique(heads * self._problem.key_tokens + pairs.key)) <= FEW_KEYS
 
     def _has_nan_query(self, pairs: _Pairs) -> np.ndarray:
         """Return for each pair whether the vector of its query has NaN."""
@@ -216,6 +214,14 @@ class NanKeys:
 
     def _head_of(self, source: TokenSource, query_head: Any) -> Any:
         return query_head * source.shape[1] // self._problem.query_heads
+
+
+def _blank(best: Mapping[str, np.ndarray], batches: np.ndarray, heads: np.ndarray, rows: np.ndarray) -> None:
+    """Give the scores of NaN in these rows the index -1."""
+    indices = best["indices"]
+    for part in Range(0, len(rows)).split(max(1, SCAN_ELEMENTS // 8 // indices.shape[3])):
+        index = batches[part.slice], heads[part.slice], rows[part.slice]
+        indices[index] = np.where(np.isnan(best["scores"][index]), -1, indices[index])
 
 
 def _read(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:

@@ -56,7 +56,8 @@ class WatchedSink:
         if self._missing is not None:
             self._missing.blank(block, tokens)
         if self._keys is not None and name == "scores":
-            self._scores[batch, heads, tokens] = block[..., :1].copy()
+            has_nan = np.isnan(block[..., 0]).any()  # it ranks first
+            self._scores[batch, heads, tokens] = (block if has_nan else block[..., :1]).copy()
         elif self._keys is not None:
             best = {"scores": self._scores.pop((batch, heads, tokens)), "indices": block}
             self._keys.check(best, batch.start, heads.start, tokens.start)

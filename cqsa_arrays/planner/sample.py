@@ -27,6 +27,7 @@ class Expected:
     row ``may_overflow``, it may hold NaN and infinities. If it ``is_unbounded``, or its bound has overflowed too, it
     may hold any numbers or infinities. Such rows are undetermined where they would otherwise fail. A row that
     ``is_open`` lacks a term that overflow has removed, also in ``values``: it keeps its bound, but never passes.
+    A row of indices that ``misorders_ties`` is wrong only in the order of keys with equal scores.
     """
 
     rows: np.ndarray
@@ -36,6 +37,7 @@ class Expected:
     may_overflow: np.ndarray | None = field(default=None, kw_only=True)
     is_unbounded: np.ndarray | None = field(default=None, kw_only=True)
     is_open: np.ndarray | None = field(default=None, kw_only=True)
+    misorders_ties: np.ndarray | None = field(default=None, kw_only=True)
 
     def reshaped(self, shape: tuple[int, ...]) -> Expected:
         """Return the same rows with another ``shape`` of the values."""
@@ -51,6 +53,7 @@ class Expected:
             may_overflow=marks(self.may_overflow, 3),
             is_unbounded=marks(self.is_unbounded, 3),
             is_open=marks(self.is_open, 3),
+            misorders_ties=marks(self.misorders_ties, 3),
         )
 
 

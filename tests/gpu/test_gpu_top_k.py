@@ -168,6 +168,19 @@ def test_a_key_with_nan_is_refused_unless_it_is_on_the_gpu(tmp_path):
             cqsa.top_k(q, k, 1, device="cuda:0", out=out)
 
 
+@pytest.mark.parametrize(("dtype", "dim", "keys"), [("f4", 3, 70), ("f2", 32, 4001), ("f4", 40, 300), ("f8", 5, 9)])
+@pytest.mark.mock_ci(cases="f4-3-70|f2")
+def test_a_query_with_nan_has_no_neighbours(dtype, dim, keys):
+    q, k = normal(2, 5, dim, dtype=dtype), normal(1, keys, dim, dtype=dtype, seed=1)
+    q[0, 1, 0] = q[1, 4, -1] = np.nan
+    expected = cqsa.top_k(q, k, 12, device="cpu")
+    assert (expected[1][[0, 1], [1, 4]] == -1).all()
+    chunked = cqsa.top_k(q, k, 12, device="cuda:0", options=cqsa.Options(chunks=3))
+    for scores, indices in (top_k(cupy.asarray(q), cupy.asarray(k), 12), chunked):
+        np.testing.assert_array_equal(host(indices), expected[1])
+        np.testing.assert_array_equal(np.isnan(host(scores)), np.isnan(expected[0]))
+
+
 @pytest.mark.parametrize("on_gpu", [False, True])
 def test_a_large_bias_keeps_float32_results(on_gpu):
     place = cupy.asarray if on_gpu else np.asarray

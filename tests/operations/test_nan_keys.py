@@ -176,7 +176,7 @@ def test_nan_queries_cause_no_pass_over_the_keys(route, monkeypatch):
     q = np.where(k[1:] < 0.2, np.nan, k[1:])
     scores, _ = cqsa.top_k(q, k, 2, mask=cqsa.window(3, 0), **ROUTES[route])
     np.testing.assert_array_equal(np.isnan(np.array(scores)[:, 0]), np.isnan(q).any(axis=-1))
-    assert sum(read_keys) <= nan_keys.FEW_KEYS
+    assert not read_keys
 
 
 @pytest.mark.parametrize("cause", ["k", "bias", "score"])

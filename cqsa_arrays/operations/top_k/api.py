@@ -74,7 +74,7 @@ def top_k(
     -----
     If two keys have equal scores, the lower index comes first. A NaN score ranks above all others, so it is never lost.
     A score of -inf hides its key. If a query sees fewer than ``count`` keys, its remaining scores are -inf and its
-    remaining indices are -1.
+    remaining indices are -1. A query with NaN has no neighbours: its scores are NaN, and its indices are -1.
 
     With `gaussian` or `laplacian` and no bias, in up to 8 dimensions and for a ``count`` of up to 256, a large call on
     the CPU searches a k-d tree of the keys. Points that exceed ``memory`` are sorted through scratch files. The mask

@@ -224,13 +224,16 @@ class OutputPair:
         differs = rows.errors > 0
         got, other = (of_box[differs] for of_box in indices.read(indices.box))
         got_scores, other_scores = (of_box[differs].astype(np.float64) for of_box in self._reader.read(indices.box))
+        is_nan = np.isnan(got_scores) & np.isnan(other_scores)
+        got[is_nan] = other[is_nan] = -1  # the index of NaN does not count
+        is_equal = (got == other).all(axis=1)
         ties = find_ties(got, other, other_scores, self._limits()[0])
         # A list that is out of order by its own scores is wrong, whatever ties.
         is_in_order = _is_in_order(got_scores, got) & _is_in_order(other_scores, other)
         is_settled = ties.settled & is_in_order
         may_tie = ties.open & is_in_order
         relative = np.zeros(differs.shape)
-        relative[differs] = np.select([is_settled, may_tie], [0.0, 1.5], 2.0)
+        relative[differs] = np.select([is_equal | is_settled, may_tie], [0.0, 1.5], 2.0)
         rows.errors[relative == 0] = 0.0
         rows = rows._replace(error_norm=total_norm(rows.errors))
         return _Block(indices, rows, RelativeErrors.of_exact(relative), int(may_tie.sum()), int(is_settled.sum()))

@@ -163,8 +163,9 @@ class _IndicesUpToTies:
         indices = read_block(self._indices, key, "out")
         expected = read_block(self._expected, key, "reference")
         scores = read_block(self._expected_scores, key, "reference").astype(np.float64)
-        ties = find_ties(indices, expected, scores, self._tolerance)
         got_scores = read_block(self._scores, key, "out").astype(np.float64)
+        indices = np.where(np.isnan(got_scores) & np.isnan(scores), expected, indices)  # these do not count
+        ties = find_ties(indices, expected, scores, self._tolerance)
         self.undetermined_rows += int((ties.open | (score_differences(got_scores, scores) > self._tolerance)).sum())
         return np.where((ties.settled | ties.open)[..., None], expected, indices)
 

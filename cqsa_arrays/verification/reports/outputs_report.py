@@ -67,6 +67,7 @@ class OutputErrors:
     grid: tuple[int, ...] = ()
     dimensions: tuple[str, ...] = ()
     coverage: Coverage | None = None
+    misordered_ties: int = 0  # of the failed rows of indices
 
     @property
     def verdict(self) -> Verdict:
@@ -78,9 +79,15 @@ class OutputErrors:
         noun, place = worst_place(self)
         doubt = f" cannot tell {self.undetermined} from rounding errors," if self.undetermined else ""
         excused = f"\n    {excused_text(self.excused)}" if self.excused else ""
+        ties = ""
+        if self.misordered_ties:
+            ties = (
+                f"\n    {self.misordered_ties} of them differ only in the order of their ties: of equal scores, the"
+                " lower index must come first"
+            )
         return (
             f"  /{self.name:<10} {self.verdict}: {self.failed} of {self.rows} {noun}s wrong,{doubt} relative error"
-            f" {self.frobenius:.2g}; worst {noun} {self.worst_share:.2g} of the allowed error {place}{excused}"
+            f" {self.frobenius:.2g}; worst {noun} {self.worst_share:.2g} of the allowed error {place}{excused}{ties}"
         )
 
 
@@ -215,6 +222,7 @@ def output_errors(
         worst_share=float(shares.max()),
         excused=int(excused.sum()),
         coverage=coverage,
+        misordered_ties=int((marked(expected.misorders_ties) & (shares > 1)).sum()),
     )
 
 

@@ -27,6 +27,7 @@ def expected_with_gaps(expected: Expected, is_missing: np.ndarray, dtype: np.dty
         may_overflow=cleared(expected.may_overflow),
         is_unbounded=cleared(expected.is_unbounded),
         is_open=cleared(expected.is_open),
+        misorders_ties=cleared(expected.misorders_ties),
     )
 
 

@@ -127,6 +127,23 @@ __device__ __noinline__ void merge(Queue& queue, int waiting, List list, int64 c
     __syncwarp();
 }
 
+// A query with NaN has no neighbours: give its scores of NaN the token -1. Later keys cannot displace such entries.
+// Only the state may have them, because `merge` needs entries that differ.
+__device__ __noinline__ void blank_nan_query(const Call& call, const Arrays& arrays, Place place, int64 row) {
+    const List list = list_of_state(arrays, place, row);
+    if (list.scores[0] == list.scores[0]) return;  // NaN would come first
+    const Element* query = static_cast<const Element*>(call.queries) + element_of(call.query_strides, place, row);
+    bool has_nan = false;
+#pragma unroll 1
+    for (int d = 0; d < call.head_dim; ++d) {
+        const REAL coordinate = load_element<ELEMENT, REAL>(query, d);
+        has_nan |= coordinate != coordinate;
+    }
+#pragma unroll 1
+    for (int64 rank = 0; has_nan && rank < arrays.width && list.scores[rank] != list.scores[rank]; ++rank)
+        list.tokens[rank] = -1;
+}
+
 // Merge the lists of all parts into the state of this warp's row. The entries are taken 32 at a time, ordered by rank:
 // the best entry of each part, then the second best of each part, and so on.
 __device__ __noinline__ void merge_parts(const Call& call, const Arrays& arrays, Queue& queue) {
@@ -153,6 +170,8 @@ __device__ __noinline__ void merge_parts(const Call& call, const Arrays& arrays,
         if (entering_lanes) merge(queue, __popc(entering_lanes), state, arrays.width);
         rejected = entering_lanes ? 0 : rejected + 32;
     }
+    __syncwarp();
+    if (lane == 0) blank_nan_query(call, arrays, place, row);
 }
 
 // The progress of a thread's row `i`. All lanes of the row hold the same values.
@@ -298,4 +317,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
     // Merge all keys that still wait.
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) rows[i].merge_queues(block, shared.queues, i, 0);
+    if (call.parts > 1) return;
+    __syncwarp();
+#pragma unroll
+    for (int i = 0; i < ROWS; ++i)
+        if (first_key() == 0 && block.has_row(i)) blank_nan_query(call, arrays, block.place, block.row(i));
 }
