@@ -129,7 +129,7 @@ def _errors_of(block: _Block, *, compiled: bool, must_be_equal: bool) -> ArrayEr
     expected = np.atleast_2d(block.expected)
     has_no_weight = None if block.has_no_weight is None else lambda: np.asarray(block.has_no_weight)
     rows = row_differences(got, expected, compiled=compiled, has_no_weight=has_no_weight)
-    if must_be_equal:  # float64 does not hold all integers
+    if must_be_equal:
         rows.counts["mismatches"] = int(np.count_nonzero(got != expected))
 
     def read_rows(index: tuple[np.ndarray, ...]) -> tuple[np.ndarray, np.ndarray]:

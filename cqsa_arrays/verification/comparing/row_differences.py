@@ -13,7 +13,7 @@ import numpy as np
 from ...operations.exact import finite, norms
 from ...scoring.ranges import Range
 from ..reports.coverage import count_shared_nans
-from ..reports.differences import differences
+from ..reports.differences import are_long_integers, differences, stored_differences
 from ..reports.empty_rows import zeroed_where_empty
 from ..reports.error_report import ElementError
 from .row_norms import RowNorms, plain_norms
@@ -49,7 +49,8 @@ class RowDifferences(NamedTuple):
         (got,), (expected,) = read_rows(row)
         column = _first_column(got, expected, error) if error else 0
         index = *(axis.item() for axis in row), column
-        return ElementError(index, error, float(got[column]), float(expected[column]))
+        number = int if are_long_integers(got, expected) else float
+        return ElementError(index, error, number(got[column]), number(expected[column]))
 
     def transposed(self) -> RowDifferences:
         """Return these with the last two axes of their rows exchanged."""
@@ -66,6 +67,8 @@ def row_differences(
     got = got.reshape(-1, dim)
     expected = expected.reshape(-1, dim)
     of_rows = plain_norms(got, expected, compiled=compiled)
+    if are_long_integers(got, expected):
+        _subtract_exactly(of_rows, got, expected)
     error_norm = total_norm(of_rows.errors)
     reference_norm = total_norm(of_rows.sizes)
     counts: Counter[str] = Counter()
@@ -75,6 +78,24 @@ def row_differences(
         reference_norm = total_norm(of_rows.sizes)
     errors, sizes, largest = (array.reshape(shape) for array in of_rows)
     return RowDifferences(errors, sizes, largest, error_norm, reference_norm, counts)
+
+
+def _subtract_exactly(of_rows: RowNorms, got: np.ndarray, expected: np.ndarray) -> None:
+    """Replace the errors of the rows in which two arrays of integers differ, because float64 has rounded them."""
+    is_unequal = got != expected
+    if not is_unequal.any():
+        return
+    unequal = np.flatnonzero(is_unequal.any(axis=1))
+    of_rows.errors[unequal] = of_rows.largest[unequal] = 0.0
+    dim = got.shape[1]
+    for part, columns in product(careful_parts(len(unequal), dim), Range(0, dim).split(_CAREFUL_ELEMENTS)):
+        rows = unequal[part.slice]
+        _add_differences(of_rows, rows, stored_differences(got[rows, columns.slice], expected[rows, columns.slice]))
+
+
+def _add_differences(of_rows: RowNorms, rows: np.ndarray, difference: np.ndarray) -> None:
+    of_rows.errors[rows] = np.hypot(of_rows.errors[rows], norms(difference))
+    of_rows.largest[rows] = np.maximum(of_rows.largest[rows], difference.max(axis=1))
 
 
 def _mend(of_rows: RowNorms, got: np.ndarray, expected: np.ndarray, has_no_weight: np.ndarray | None) -> Counter[str]:
@@ -97,8 +118,7 @@ def _mend(of_rows: RowNorms, got: np.ndarray, expected: np.ndarray, has_no_weigh
         counts["shared_nans"] += count_shared_nans(values, reference)
         # Rows of missing values leave only zeros, and a whole sea may consist of them.
         if difference.any():
-            of_rows.errors[rows] = np.hypot(of_rows.errors[rows], norms(difference))
-            of_rows.largest[rows] = np.maximum(of_rows.largest[rows], difference.max(axis=1))
+            _add_differences(of_rows, rows, difference)
         reference = finite(reference)
         if reference.any():
             of_rows.sizes[rows] = np.hypot(of_rows.sizes[rows], norms(reference))
@@ -109,9 +129,7 @@ def _mend(of_rows: RowNorms, got: np.ndarray, expected: np.ndarray, has_no_weigh
 def _first_column(got: np.ndarray, expected: np.ndarray, error: float) -> int:
     """Return the first column in which two rows differ by ``error``."""
     for part in Range(0, len(got)).split(_CAREFUL_ELEMENTS):
-        values = got[part.slice].astype(np.float64)
-        reference = expected[part.slice].astype(np.float64)
-        difference = differences(values, reference)[0] if error == np.inf else np.abs(values - reference)
+        difference = stored_differences(got[part.slice], expected[part.slice])
         if (difference == error).any():
             return part.start + int((difference == error).argmax())
     return 0  # the array has changed since

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...operations.exact import finite, norms
-from ..reports.differences import argmax, differences
+from ..reports.differences import argmax, stored_differences
 from ..reports.error_report import Index
 from ..reports.tolerance import median_size, row_scale
 from .row_differences import RowDifferences, RowReader, careful_parts
@@ -107,6 +107,4 @@ def _decide_among(
 
 def _careful_norms(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the norms of the difference and of the reference, for rows (rows, dim)."""
-    expected = expected.astype(np.float64)
-    difference, _ = differences(got.astype(np.float64), expected)
-    return norms(difference), norms(finite(expected))
+    return norms(stored_differences(got, expected)), norms(finite(expected.astype(np.float64)))

@@ -210,8 +210,8 @@ class ErrorReport(Report):
             f"over {counted(self.rows - self.undetermined, noun)}{sampled}",
             f"  worst {noun} {self._place(row.index)}: relative error {row.error:.3g} "
             f"(tolerance {_tolerance_text(self.tolerance.row, row.inherent)})",
-            f"  worst element {self._place(element.index)}: off by {element.error:.3g}, got {element.got:.9g}, "
-            f"expected {element.expected:.9g}",
+            f"  worst element {self._place(element.index)}: off by {element.error:.3g}, "
+            f"got {_number_text(element.got)}, expected {_number_text(element.expected)}",
         ]
 
     def _lines(self) -> list[str]:
@@ -238,6 +238,10 @@ def cells_text(rows: Range, report: ErrorReport) -> str:
 def excused_text(elements: int) -> str:
     """Return what a report says of the elements in which both NaN and an infinity are right."""
     return f"{counted(elements, 'element')} may be NaN or infinite: an infinite value has a negligible weight there"
+
+
+def _number_text(number: float) -> str:
+    return str(number) if isinstance(number, int) else f"{number:.9g}"
 
 
 def _tolerance_text(tolerance: float, inherent: float) -> str:
