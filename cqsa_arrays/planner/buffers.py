@@ -287,5 +287,8 @@ def needs_output_slots(problem: Problem) -> bool:
     """Whether finished rows are copied off the device through slots, and not from their states."""
     outputs = StateOutputs.of(problem.reduction)
     result = problem.result
-    from_state = outputs.returns_state or (outputs.finishes_in_field and result.place == "new array")
-    return not (result.on_device or from_state)
+    if result.on_device or outputs.returns_state:
+        return False
+    if not outputs.finishes_in_field or result.place != "new array":
+        return True
+    return result.outputs[0].dtype != problem.compute_dtype

@@ -32,7 +32,7 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -98,12 +98,26 @@ def with_nan_rows(statistics: BlockStatistics, flags: bool | Array) -> BlockStat
     return statistics
 
 
-def _nan_rows_of(statistics: BlockStatistics) -> bool | Array:
+class _NanMarks(NamedTuple):
+    """An empty row gets NaN if it has one of the ``flags``, or if its ``first`` element is NaN.
+
+    Each is one for all rows, or an array like ``m``. A GPU combines them within its kernels.
+    """
+
+    flags: bool | Array
+    first: float | Array
+
+
+def _nan_marks(statistics: BlockStatistics) -> _NanMarks:
     flags = getattr(statistics, "_nan_rows", None)
-    if flags is not None:
-        return flags
-    acc = statistics.acc  # it was built by hand, perhaps from an output, which has NaN in such rows
-    return array_namespace(acc).isnan(acc[..., 0]) if acc.shape[-1] else False
+    if flags is None and statistics.acc.shape[-1]:  # built by hand, perhaps from an output, which has NaN in such rows
+        return _NanMarks(False, statistics.acc[..., 0])
+    return _NanMarks(False if flags is None else flags, 0.0)
+
+
+def _nan_rows_of(statistics: BlockStatistics) -> bool | Array:
+    flags, first = _nan_marks(statistics)
+    return flags if isinstance(first, float) else array_namespace(first).isnan(first)
 
 
 def _flagged_in_either(a: BlockStatistics, b: BlockStatistics) -> bool | Array:
@@ -219,10 +233,10 @@ class BlockStatistics(_WithNotes):
         self._check_out(out)
         # Do not warn of 0 / 0 in rows that saw no key, of NaN rows, or of overflow in a narrow dtype.
         with scope_of(self.acc), np.errstate(all="ignore"):
-            nan_rows = _nan_rows_of(self)
             if is_cupy(self.acc):
-                out = cuda_statistics.output(self, nan_rows, out)
+                out = cuda_statistics.output(self, _nan_marks(self), out)
             else:
+                nan_rows = _nan_rows_of(self)
                 is_empty = self.saw_no_key
                 out = np.divide(self.acc, self.l[..., None], out=out)
                 out[is_empty] = np.nan if nan_rows is True else 0
@@ -312,7 +326,8 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
         with scope_of(a.acc):
             if _place(b.acc) != _place(a.acc):  # copy through the host, which respects the current streams of both GPUs
                 b = _on_current_gpu(b, xp)
-            return with_nan_rows(BlockStatistics(*cuda_statistics.merge(a, b)), _flagged_in_either(a, b))
+            *arrays, flags = cuda_statistics.merge(a, _nan_marks(a), b, _nan_marks(b))
+            return with_nan_rows(BlockStatistics(*arrays), flags)
     # Do not warn of NaN rows, or of -inf - -inf in rows that saw no key, which are replaced below.
     with np.errstate(all="ignore"):
         m, l, weight_a, weight_b = _merged_scalars(a, b)  # noqa: E741

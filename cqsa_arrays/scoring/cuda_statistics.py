@@ -13,9 +13,10 @@ __device__ bool saw_no_key(T m, T l) { return isinf(m) && m < 0 && l >= 0; }
 
 # Products are rounded before they are added: a fused multiply-add would make the order of a and b matter.
 _merged_scalars = cupy.ElementwiseKernel(
-    "T m_a, T l_a, T m_b, T l_b",
-    "T m, T l, float64 weight_a, float64 weight_b",
+    "T m_a, T l_a, bool flag_a, T first_a, T m_b, T l_b, bool flag_b, T first_b",
+    "T m, T l, float64 weight_a, float64 weight_b, bool flag",
     """
+    flag = flag_a || flag_b || isnan(first_a) || isnan(first_b);
     const double top = m_a > m_b || isnan(m_a) ? m_a : m_b;
     weight_a = exp(m_a - top);
     weight_b = exp(m_b - top);
@@ -50,27 +51,28 @@ _merged_acc = cupy.ElementwiseKernel(
     preamble=_SAW_NO_KEY,
 )
 _output = cupy.ElementwiseKernel(
-    "T acc, T m, T l, bool is_nan",
+    "T acc, T m, T l, bool flag, T first",
     "T out",
-    "out = !saw_no_key(m, l) ? acc / l : is_nan ? T(__int_as_float(0x7fc00000)) : T(0)",
+    "out = !saw_no_key(m, l) ? acc / l : flag || isnan(first) ? T(__int_as_float(0x7fc00000)) : T(0)",
     "cqsa_output",
     preamble=_SAW_NO_KEY,
 )
 _lse = cupy.ElementwiseKernel("T m, T l", "T lse", "lse = m + log(double(l))", "cqsa_lse")
+rounded_lse = cupy.ElementwiseKernel("float64 m, float64 l", "float32 lse", "lse = m + log(l)", "cqsa_rounded_lse")
 
 
-def merge(a: Any, b: Any) -> tuple[Any, Any, Any]:
-    """Return acc, m and l of the merge of two ``BlockStatistics`` on the current GPU."""
-    m, l, weight_a, weight_b = _merged_scalars(a.m, a.l, b.m, b.l)  # noqa: E741
+def merge(a: Any, marks_a: tuple[Any, Any], b: Any, marks_b: tuple[Any, Any]) -> tuple[Any, Any, Any, Any]:
+    """Return acc, m, l and the flags of the merge of two ``BlockStatistics`` on the current GPU, with their marks."""
+    m, l, weight_a, weight_b, flags = _merged_scalars(a.m, a.l, *marks_a, b.m, b.l, *marks_b)  # noqa: E741
     scalars_a = (part[..., None] for part in (a.m, a.l, weight_a))
     scalars_b = (part[..., None] for part in (b.m, b.l, weight_b))
-    return _merged_acc(a.acc, *scalars_a, b.acc, *scalars_b), m, l
+    return _merged_acc(a.acc, *scalars_a, b.acc, *scalars_b), m, l, flags
 
 
-def output(state: Any, nan_rows: Any, out: Any | None) -> Any:
-    """Return ``state.output()``, in ``out`` if that is given. ``nan_rows`` is one flag, or one for each row."""
-    is_nan = nan_rows if isinstance(nan_rows, bool) else nan_rows[..., None]
-    return _apply(_output, (state.acc, state.m[..., None], state.l[..., None], is_nan), out)
+def output(state: Any, marks: tuple[Any, Any], out: Any | None) -> Any:
+    """Return ``state.output()``, in ``out`` if that is given."""
+    of_rows = (part[..., None] if isinstance(part, cupy.ndarray) else part for part in (state.m, state.l, *marks))
+    return _apply(_output, (state.acc, *of_rows), out)
 
 
 def lse(state: Any, out: Any | None) -> Any:

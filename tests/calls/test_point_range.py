@@ -61,6 +61,26 @@ def test_a_kernel_matrix_and_the_executor():
         assert cqsa.verify(out).passed
 
 
+@pytest.mark.slow
+def test_a_rounded_log_sum_exp_from_each_kernel():
+    def compact(squared_distance):
+        return np.log(np.maximum(1 - np.sqrt(squared_distance) / 2e19, 0))
+
+    x = (2e21 * RNG.random((30_000, 2))).astype("f4")
+    image = x[:400, 0].reshape(20, 20) / 100
+    calls = [
+        (x, {}),
+        (x, {"memory": "8MiB"}),
+        (x[:300], {"options": cqsa.Options(kernel="numba")}),
+        (x[:2000], {"options": cqsa.Options(skip=False)}),
+        (image, {"mask": cqsa.grid_window(image.shape, 2)}),
+    ]
+    for points, keywords in calls:
+        narrow, wide = (cqsa.patches(each, 1) if points is image else each for each in (points, points.astype("f8")))
+        expected = cqsa.log_sum_exp(wide, wide, score=compact, **keywords)
+        assert_result(cqsa.log_sum_exp(narrow, narrow, score=compact, **keywords), expected)
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_only_extreme_points_get_float64(seed):
     rng = np.random.default_rng(seed)

@@ -134,14 +134,23 @@ def test_statistics_give_the_mean_of_attention(seed):
         case.check(result)
 
 
-def test_distant_points_keep_their_weight():
+@pytest.mark.mock_ci
+def test_distant_points_keep_their_weight(tmp_path):
     def inverse_distance(squared_distance):
         return -0.5 * np.log(squared_distance)
 
+    keywords = {"score": inverse_distance, "mask": cqsa.lengths(3, queries=2), "device": "cuda:0"}
     for size in (1, 1, 1, 1e20):  # the last call must not replay the others
-        q = cupy.full((3, 1), -size, "f4")
-        k = cupy.asarray(size * np.array([[0], [1], [3]], "f4"))
-        lse = cqsa.log_sum_exp(q, k, score=inverse_distance)
-        product = cqsa.kernel_matrix(q, k, score=inverse_distance) @ cupy.ones(3, "f4")
-        assert lse.dtype == product.dtype == "float32"
-        np.testing.assert_allclose([np.exp(lse.get()), product.get()], 1.75 / size, 1e-5)
+        q = np.full((9, 1), -size, "f4")
+        k = size * np.array([[0], [1], [3]], "f4")
+        results = [cqsa.log_sum_exp(cupy.asarray(q), cupy.asarray(k), **keywords).get()]
+    results.append(cqsa.log_sum_exp(q, k, **keywords))
+    for out in (None, tmp_path / "out.h5", cupy.empty(9, "f4")):
+        result = cqsa.log_sum_exp(q, k, **keywords, out=out, options=cqsa.Options(chunks=3))
+        results.append(cupy.asnumpy(result[...]))
+    for lse in results:
+        assert lse.dtype == "float32"
+        np.testing.assert_allclose(np.exp(lse), [1.75 / size] * 2 + [0] * 7, 1e-5)
+    product = cqsa.kernel_matrix(cupy.asarray(q), cupy.asarray(k), score=inverse_distance) @ cupy.ones(3, "f4")
+    assert product.dtype == "float32"
+    np.testing.assert_allclose(product.get(), 1.75 / size, 1e-5)

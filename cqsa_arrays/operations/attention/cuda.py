@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...engine.cuda.kernel import DeviceState, QueuedKernel
 from ...engine.cuda.self_test import ProbeSpec, checked_kernel, require_self_test, score_memory
 from ...engine.cuda.window_self_test import checked_window_kernel
+from ...kernels.cuda import recording
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.window_kernel import WindowKernel
@@ -17,6 +19,7 @@ from ...planner.kernel import Part, Slots
 from ...planner.protocols import OnGpu, Scored
 from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
+from ...scoring.cuda_statistics import rounded_lse
 from .workspace import partial_buffer
 
 
@@ -65,4 +68,14 @@ class DeviceAttention(QueuedKernel):
         # Without values, nothing is written to ``out``, so any array will do.
         out = outputs["out"] if "out" in outputs else outputs["lse"][..., None]
         finish = Finish(out, outputs.get("lse"), self._empty_value)
-        self._kernel.finish(BlockStatistics(**state.fields), finish, fresh=state.fresh)
+        finish_rows(self._kernel, BlockStatistics(**state.fields), finish, fresh=state.fresh)
+
+
+def finish_rows(kernel: CudaKernel | WindowKernel, state: BlockStatistics, to: Finish, *, fresh: bool) -> None:
+    """Do what ``kernel.finish`` does, also for a log-sum-exp that is the only output, and narrower than its state."""
+    if to.lse is None or to.lse.dtype == state.m.dtype:
+        kernel.finish(state, to, fresh=fresh)
+    elif fresh:
+        recording.apply(lambda lse: lse.fill(-math.inf), to.lse)
+    else:
+        recording.apply(rounded_lse, state.m, state.l, to.lse)

@@ -29,6 +29,7 @@ from ...scoring.masking.intervals import Full
 from ...storage.base.dtypes import dtype_name
 from ...storage.sources.inputs import MASKS, Inputs
 from ...system.arithmetic import ceil_div
+from .cuda import finish_rows
 
 
 class Section(NamedTuple):
@@ -144,7 +145,7 @@ class DeviceWhole:
                 finish=None if fields else Finish(out, None, self._empty_value),
             )  # fmt: skip
         if state is not None and out is not None:
-            kernel.finish(state, Finish(out, lse, self._empty_value), fresh=False)
+            finish_rows(kernel, state, Finish(out, lse, self._empty_value), fresh=False)
 
     def _score_memory(self, tables: Any | None) -> ScoreMemory:
         """Allocate a slot for the numbers of the score, and room for its tables unless they are given."""
