@@ -11,6 +11,9 @@ import numpy as np
 
 from ..planner.protocols import Scored
 from ..planner.reduction import Reduction
+from ..scoring.expressions.enclosure import Enclosure, enclose
+from ..scoring.expressions.formula import SQUARE
+from ..scoring.expressions.tree import variables_of
 from ..scoring.scores.score import Distance, Score
 from ..storage import HostSource, TokenSource, unconverted
 from ..storage.integrity.content import few_blocks
@@ -19,8 +22,8 @@ from ..storage.sources.inputs import Inputs
 # The squares of distances outside this range overflow in float32, or are subnormal.
 MIN_DISTANCE = 2.0**-63
 MAX_DISTANCE = 2.0**64
-# Neighbours may be this much closer than the size of their coordinates, which have 24 bits.
-NEAR_MARGIN = 2.0**24
+# Neighbours may be this much closer than the size of their coordinates.
+NEAR_MARGIN = 2.0**12
 # Points may have either sign, and a sample misses the outermost.
 FAR_MARGIN = 8.0
 # Up to this size, a look at all elements of an input is quicker than its sample.
@@ -32,8 +35,11 @@ def reads_squared_distances(reduction: Reduction, score: Score) -> bool:
     return type(score) is Distance and score.formula is not None and not Scored.of(reduction).ranks_keys
 
 
-def distances_leave_float32(inputs: Inputs, *, is_masked: bool, has_margin: bool = True) -> bool:
-    """Whether q and k may have squared distances that float32 cannot hold. Without a margin, it is nearly certain."""
+def distances_leave_float32(inputs: Inputs, score: Score, *, is_masked: bool, has_margin: bool = True) -> bool:
+    """Whether q and k may have squared distances that float32 cannot hold. Without a margin, it is nearly certain.
+
+    Distant points do not count if the ``score`` gives them no weight anyway.
+    """
     if inputs.q.dtype in (np.float16, np.float64):
         return False
     samples = _sample(inputs.q), _sample(inputs.k)
@@ -41,7 +47,7 @@ def distances_leave_float32(inputs: Inputs, *, is_masked: bool, has_margin: bool
     if are_moderate(*samples, dim):
         return False
     largest = max(_largest_of_data(sample, is_masked) for sample in samples)
-    if largest == 0:
+    if largest == 0 or (largest > 1 and _hides_distant_keys(score)):
         return False
     return not (_is_moderate(largest, dim) if has_margin else MIN_DISTANCE <= largest < MAX_DISTANCE)
 
@@ -64,20 +70,28 @@ def _largest(array: np.ndarray) -> float:
     return sizes.item(sizes.argmax())  # this finds NaN too, in a fifth of the time of ``max``
 
 
+def _hides_distant_keys(score: Score) -> bool:
+    """Whether the formula is certainly -inf wherever a squared distance overflows, as that of a compact kernel is."""
+    if variables_of(score.node) != {SQUARE}:
+        return False
+    bounds = enclose(score.node, {SQUARE: Enclosure(MAX_DISTANCE**2 / 2, math.inf)}, "float64")
+    return bool(bounds.high == -math.inf and not bounds.may_be_nan)
+
+
 def _largest_of_data(sample: np.ndarray, is_masked: bool) -> float:
-    """Return the largest finite magnitude. Under a mask, one that recurs is taken for the fill value of padding."""
-    sizes = np.abs(sample[np.isfinite(sample)])
+    """Return the largest finite magnitude. Under a mask, several points that consist of it are taken for padding."""
+    sizes = np.where(np.isfinite(sample), np.abs(sample), 0)
     largest = float(sizes.max(initial=0))
-    if is_masked and np.count_nonzero(sizes == largest) > 1:
+    if is_masked and np.count_nonzero((sizes == largest).all(axis=-1)) > 1:
         return float(sizes.max(initial=0, where=sizes < largest))
     return largest
 
 
 def _sample(source: TokenSource) -> np.ndarray:
-    """Return coordinates of ``source`` in float32, in any shape."""
+    """Return points of ``source`` in float32, with their coordinates along the last axis."""
     size = math.prod(source.shape)
     if size == 0:
-        return np.empty(0, np.float32)
+        return np.empty((0, source.shape[3]), np.float32)
     stored = unconverted(source)
     if type(stored) is HostSource and size <= MAX_SCANNED_ELEMENTS:
         return stored.array.astype(np.float32, copy=False)

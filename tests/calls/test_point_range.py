@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 from support.cases.dense import stop_job
+from support.cases.empty_row_cases import compact
 from support.whole_calls import by_executor
 
 import cqsa_arrays as cqsa
@@ -63,8 +64,8 @@ def test_a_kernel_matrix_and_the_executor():
 
 @pytest.mark.slow
 def test_a_rounded_log_sum_exp_from_each_kernel():
-    def compact(squared_distance):
-        return np.log(np.maximum(1 - np.sqrt(squared_distance) / 2e19, 0))
+    def triangle(squared_distance):
+        return np.log(np.maximum(1 - np.sqrt(squared_distance) / 3e19, 0))
 
     x = (2e21 * RNG.random((30_000, 2))).astype("f4")
     image = x[:400, 0].reshape(20, 20) / 100
@@ -77,8 +78,8 @@ def test_a_rounded_log_sum_exp_from_each_kernel():
     ]
     for points, keywords in calls:
         narrow, wide = (cqsa.patches(each, 1) if points is image else each for each in (points, points.astype("f8")))
-        expected = cqsa.log_sum_exp(wide, wide, score=compact, **keywords)
-        assert_result(cqsa.log_sum_exp(narrow, narrow, score=compact, **keywords), expected)
+        expected = cqsa.log_sum_exp(wide, wide, score=triangle, **keywords)
+        assert_result(cqsa.log_sum_exp(narrow, narrow, score=triangle, **keywords), expected)
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -91,10 +92,21 @@ def test_only_extreme_points_get_float64(seed):
         x = x.astype("f4")
         return cqsa.log_sum_exp.plan(x[:5], x, score=inverse_distance, **keywords)[0].problem.compute_dtype
 
-    assert arithmetic(points * 10 ** rng.uniform(-10, 16)) == arithmetic(0 * points) == "float32"
+    assert arithmetic(points * 10 ** rng.uniform(-14, 16)) == arithmetic(0 * points) == "float32"
     assert arithmetic(points * 10 ** rng.uniform(19, 36)) == "float64"
     is_data = np.arange(len(points)) < 0.6 * len(points)
     assert arithmetic(np.where(is_data[:, None], points, 9.97e36), mask=is_data) == "float32"
+
+
+def test_a_mask_does_not_make_padding_of_a_distant_point():
+    x = np.array([[0, 0, 0], [1, 0, 0], [3e19, 3e19, 0]], "f4")
+    expected = np.log(weights_of(x).sum(axis=1))
+    assert_result(cqsa.log_sum_exp(x, x, score=inverse_distance, mask=~cqsa.window(0, 0))[2:], expected[2:])
+
+
+def test_a_compact_kernel_needs_no_float64_for_distant_points():
+    x = np.array([[0], [1], [1e20]], "f4")
+    assert cqsa.statistics(x, x, x, score=compact).m.dtype == "float32"
 
 
 @pytest.mark.parametrize("size", [3e18, 6e19])

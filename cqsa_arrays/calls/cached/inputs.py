@@ -82,5 +82,5 @@ def needs_other_plan(request: Request, score: Score, inputs: Iterable[CachedInpu
     if may_round and has_large_integers(score, points):
         return True
     if has_formula:
-        return distances_leave_float32(Inputs(**points), is_masked=request.has_mask_or_bias)
+        return distances_leave_float32(Inputs(**points), score, is_masked=request.has_mask_or_bias)
     return Scored.of(request.reduction).needs_float64(Inputs(**points), score, is_masked=request.has_mask_or_bias)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+from contextlib import suppress
 
 import h5py
 from h5py import h5z
+
+from .links import H5PY_ERRORS
 
 _NAMES = {
     1: "deflate (gzip)", 2: "shuffle", 3: "fletcher32", 4: "szip", 5: "nbit", 6: "scaleoffset", 305: "lzo",
@@ -32,6 +35,13 @@ def integer_filter(dataset: h5py.Dataset) -> str | None:
     """Return the name of a filter that stores the floats of ``dataset`` as integers; None if it has none."""
     has_it = dataset.id.get_create_plist().get_filter_by_id(h5z.FILTER_SCALEOFFSET) is not None
     return _NAMES[h5z.FILTER_SCALEOFFSET] if has_it else None
+
+
+def integer_filter_in_file(path: str, name: str) -> str | None:
+    """Return the ``integer_filter`` of a dataset that another library has open; None also if it cannot be found."""
+    with suppress(*H5PY_ERRORS), open(path, "rb") as stream, h5py.File(stream, "r") as file:  # a stream takes no lock
+        return integer_filter(file[name])
+    return None
 
 
 def missing_filters(dataset: h5py.Dataset) -> str | None:

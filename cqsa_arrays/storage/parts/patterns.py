@@ -25,13 +25,14 @@ _REAL = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?(e[-+]?[0-9]{1,2})?")
 # A number within a name. A hyphen is a sign only after another separator, and 1.2.3 has no decimals.
 _DECIMAL = re.compile(r"((?:(?<![^_=/-])-)?(?:(?<![0-9]\.)[0-9]+\.[0-9]+(?!\.?[0-9])|[0-9]+))")
 _SIGN_OR_POINT = re.compile(r"(?<![^_=/-])-[0-9]|[0-9]\.[0-9]")
-_YEAR = re.compile(r"(?<!\d)((?:1[6-9]|2[0-3])\d\d)(?:\d\d){0,2}(?!\d)")  # also in 20240131
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _MONTH = (
     r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z])))"  # the beginning of a word, also in sstJan
     r"(?P<month>jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?|sep(?:t|tember)?"
     r"|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)(?![a-z])"
 )
+# A year, also in 20240131, or the beginning of a date, as in 24-01-31 and Jan31. A time of day may follow these.
+_EARLIER_DATE = rf"(?i)(?<!\d)(?:(?P<year>(1[6-9]|2[0-3])\d\d)(\d\d){{0,2}}(?!\d)|(\d\d[-_.]){{2}}$)|{_MONTH}[-_. ]?$"
 _DATE_FORMS = (
     r"(?<!\d)(?P<day>\d\d?)(?P<gap>[-_. /])(?P<month>\d\d?)(?P=gap)(?P<year>\d{4})(?!\d)",  # 31-01-2024
     r"(?<!\d)(?P<day>\d\d)?(?P<month>\d\d)(?P<year>\d{4})(?!\d)",  # 31012024, 012024
@@ -171,16 +172,13 @@ class _Date(NamedTuple):
 
 
 def _readings_of_dates(names: Sequence[str]) -> Iterator[_Reading]:
-    """Yield a reading for each form of dates in which the names are out of order.
-
-    Names are one series if the same text precedes their dates. A series keeps its places among the other names.
-    """
+    """Yield a reading for each form of dates in which the names are out of order. Each series keeps its places."""
     names_with_number_after = Counter(name[: number.start()] for name in names for number in _NUMBER.finditer(name))
     dated: set[int] = set()  # the names with a whole date that is in order, which need no other reading
-    for form in _DATE_FORMS:
-        series: dict[str, dict[int, re.Match[str]]] = defaultdict(dict)
+    for form in (re.compile(form, re.IGNORECASE | re.ASCII) for form in _DATE_FORMS):
+        series: dict[str, dict[int, re.Match[str]]] = defaultdict(dict)  # by the text before their dates
         for position, name in enumerate(names):
-            for match in re.finditer(form, name, re.IGNORECASE | re.ASCII):
+            for match in form.finditer(name):
                 series[name[: match.start()]][position] = match
         keys = list(range(len(names)))
         reading = None
@@ -206,6 +204,8 @@ def _orders_of_dates(before: str, match_by_position: dict[int, re.Match[str]]) -
     has_names = not first["month"].isdigit()
     has_short_years = len(first["year"] or "") == 2
     years = sorted({date.year for date in dates.values()})
+    if has_names and 0 <= first.start("year") - first.end("month") <= 1:  # whatever precedes Jan2024, it has its year
+        before = ""
     if len({(date.month, date.day) for date in dates.values()}) == 1:  # "dec" alone may mean anything
         return {}
     if has_short_years and not first["day"] and 2001 <= years[0] <= 2007 and years[-1] <= 2031:
@@ -233,10 +233,10 @@ def _date_of(match: re.Match[str]) -> _Date:
 
 
 def _are_years(numbers: list[int], before: str) -> bool:
-    """Whether ascending ``numbers`` may be years. Times of day, as in 2024_01_31_1800, follow one or have wide gaps."""
-    follow_other_year = any([int(year)] != numbers for year in _YEAR.findall(before))
+    """Whether ascending ``numbers`` may be years. Times of day, as in 2024_01_31_1800, follow a date or have gaps."""
+    follow_date = any([int(earlier["year"] or 0)] != numbers for earlier in re.finditer(_EARLIER_DATE, before))
     has_wide_gap = any(later - earlier >= 100 for earlier, later in pairwise(numbers))
-    return numbers[0] >= 1600 and numbers[-1] < 2400 and not (follow_other_year or has_wide_gap)
+    return numbers[0] >= 1600 and numbers[-1] < 2400 and not (follow_date or has_wide_gap)
 
 
 def _may_be_counters(texts: Sequence[str]) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import operator
 import os
+import posixpath
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
@@ -324,6 +325,14 @@ class NetcdfTarget(DiskTarget):
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         chunks_bytes = chunk_count * math.prod(self.chunks or ()) * self.dtype.itemsize
         return _hdf5_bytes(write_bytes, chunk_count) + min(self._kept_cache_bytes, chunks_bytes)
+
+    def integer_filter(self) -> str | None:
+        """netCDF4 neither makes nor shows such a filter, but applies one that another program has set."""
+        if self.chunks is None or self.place is None:
+            return None
+        with NETCDF_LOCK:
+            name = posixpath.join(self.array.group().path, self.array.name)
+            return h5.filters.integer_filter_in_file(self.place.file, name)
 
     def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:
         """Turn off its chunk cache: that takes up to 64 MiB, and each chunk is written once. Then give it ``shape``.

@@ -40,4 +40,7 @@ def _stores_integers(codec: Any) -> bool:
     settings = codec.get_config() if hasattr(codec, "get_config") else codec.to_dict().get("configuration", {})
     if settings.get("scalar_map"):  # it names the integers that stand for NaN and infinities
         return False
+    decoded = settings.get("dtype") or settings.get("decode_dtype")
+    if decoded and np.dtype(decoded).kind != "f":  # it works on the bits, or on the result of an earlier codec
+        return False
     return any(np.dtype(settings[name]).kind in "biu" for name in _STORED_TYPES if settings.get(name))

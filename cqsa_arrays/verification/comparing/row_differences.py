@@ -22,6 +22,8 @@ from .row_norms import RowNorms, plain_norms
 _CAREFUL_ELEMENTS = 1 << 15
 # Between these sums of squares, neither overflow nor underflow has changed a digit.
 _SAFE_SQUARES = 1e-280, 1e300
+# float64 holds integers up to this size, and their differences.
+_EXACT_INTEGERS = 2.0**52
 
 
 RowReader = Callable[[tuple[np.ndarray, ...]], tuple[np.ndarray, np.ndarray]]
@@ -81,11 +83,10 @@ def row_differences(
 
 
 def _subtract_exactly(of_rows: RowNorms, got: np.ndarray, expected: np.ndarray) -> None:
-    """Replace the errors of the rows in which two arrays of integers differ, because float64 has rounded them."""
-    is_unequal = got != expected
-    if not is_unequal.any():
+    """Replace the errors of the rows in which two arrays of integers differ, if float64 may have rounded them."""
+    if of_rows.sizes.max() + of_rows.largest.max() < _EXACT_INTEGERS:
         return
-    unequal = np.flatnonzero(is_unequal.any(axis=1))
+    unequal = np.flatnonzero((got != expected).any(axis=1))
     of_rows.errors[unequal] = of_rows.largest[unequal] = 0.0
     dim = got.shape[1]
     for part, columns in product(careful_parts(len(unequal), dim), Range(0, dim).split(_CAREFUL_ELEMENTS)):

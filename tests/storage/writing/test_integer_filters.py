@@ -21,6 +21,7 @@ ZARR_ARRAYS = {
     "packed 3": (False, lambda: {"filters": [zarr.codecs.numcodecs.FixedScaleOffset(**PACKING, astype="int32")]}),
     "narrowed": (True, lambda: {"zarr_format": 2, "filters": [numcodecs.AsType("f4", "f8")]}),
     "quantized": (True, lambda: {"zarr_format": 2, "filters": [numcodecs.Quantize(3, "f8")]}),
+    "bits": (True, lambda: {"zarr_format": 2, "filters": [numcodecs.Delta("i8")]}),
     "plain": (True, dict),
 }
 HDF5_DATASETS = {"scaleoffset": (False, lambda: {"scaleoffset": 3}), "gzip": (True, lambda: {"compression": "gzip"})}
@@ -64,3 +65,11 @@ def test_empty_rows_are_kept_or_refused(target, operation):
         with pytest.raises(cqsa.StorageError, match=r"has NaN or an infinity.* cannot store"):
             call()
         assert not out[20:].any()
+
+
+def test_netcdf4_does_not_hide_the_filter(tmp_path):
+    netcdf4 = pytest.importorskip("netCDF4")
+    with h5py.File(tmp_path / "out.nc", "w", track_order=True) as file:
+        file.create_group("group", track_order=True).create_dataset("x", (40, 1), "f8", scaleoffset=3)
+    with netcdf4.Dataset(tmp_path / "out.nc", "a") as file, pytest.raises(cqsa.StorageError, match="scaleoffset"):
+        cqsa.attention(WITH_EMPTY_ROWS, KEYS, KEYS, score=compact, out=file["group/x"])
