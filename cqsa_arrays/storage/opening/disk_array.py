@@ -49,8 +49,8 @@ class DiskArray:
     Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. A
     slice is a copy, as in h5py. The exception is a slice of contiguous data that takes more than a quarter of the
     memory of the machine or container: it is a read-only view of a memory map. ``np.asarray`` copies at any size, but
-    returns such a view with ``copy=False``, if the data can be mapped. A contiguous array that was sliced keeps its
-    map, and with it a file descriptor and address space, until it and its views are deleted.
+    returns such a view with ``copy=False``, and raises ValueError if the values cannot be mapped. A contiguous array
+    that was sliced keeps its map, and with it a file descriptor and address space, until it and its views are deleted.
 
     Pickling stores only the location of the data, so the array can be sent to any process that can read the same files.
 
@@ -188,16 +188,25 @@ class DiskArray:
         return self._decoded(elements)
 
     def _mapped_values(self, key: Any) -> np.ndarray:
-        if self._map is None:
-            self._map = memory_map(self.stored)
-        if self._map is None:  # the disk has no maps
+        mapped = self._mapped_elements()
+        if mapped is None:
             elements = select(self.stored.shape, self.stored.dtype, key, partial(read_by_position, self.stored))
         else:
-            elements = self._map.view(np.ndarray)[key]
-        encoding = self.stored.encoding
-        if encoding is not None and encoding.only_marks and not encoding.has_missing(elements):
+            elements = mapped[key]
+        if self._are_values(elements):
             return elements  # a view, which may be larger than memory
         return self._decoded(elements)
+
+    def _mapped_elements(self) -> np.ndarray | None:
+        """Return a view of an array that has an offset; None if its disk has no maps."""
+        if self._map is None:
+            self._map = memory_map(self.stored)
+        return None if self._map is None else self._map.view(np.ndarray)
+
+    def _are_values(self, elements: np.ndarray) -> bool:
+        """Whether decoding would leave these ``elements`` as they are."""
+        encoding = self.stored.encoding
+        return encoding is None or (encoding.only_marks and not encoding.has_missing(elements))
 
     def _decoded(self, elements: np.ndarray) -> np.ndarray:
         values = self.stored.decoded(elements)
@@ -211,10 +220,18 @@ class DiskArray:
         return Gatherer(self.stored, partial(self.stored.unchanged_part, inodes=not self._is_from_pickle), self.locking)
 
     def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
-        values = self.read_without_copy(...)
+        values = self._view() if copy is False else self.read_without_copy(...)
         if copy is None and _is_view(values):
             copy = True
         return np.array(values, dtype=dtype, copy=copy)
+
+    def _view(self) -> np.ndarray:
+        """Return all values as a view of the file. Raises ValueError, as NumPy does, if that needs a copy."""
+        self._check_readable()
+        elements = None if self.stored.offset is None else self._mapped_elements()
+        if elements is None or not self._are_values(elements):
+            raise ValueError(f"{self.stored.label} cannot be viewed without a copy. Slice it, or leave out copy=False.")
+        return elements
 
     def __repr__(self) -> str:
         if self.stored.unreadable is not None:

@@ -57,6 +57,24 @@ def test_slices_keep_their_values_when_the_file_is_written(form):
     np.testing.assert_array_equal(rows, X)
 
 
+@pytest.mark.parametrize(
+    "stored",
+    [
+        FORMS["chunks"],
+        FORMS["parts"],
+        lambda: in_hdf5({"_FillValue": X[3, 3]}),
+        lambda: in_hdf5({"add_offset": 1.0}),
+        lambda: zarr.create_array("x.zarr", data=X) and "x.zarr",
+    ],
+    ids=["chunks", "parts", "missing value", "packed", "zarr"],
+)
+def test_a_view_is_refused_before_anything_is_copied(stored, monkeypatch):
+    opened = cqsa.open(stored())
+    monkeypatch.setattr(cqsa.DiskArray, "read_without_copy", None)
+    with pytest.raises(ValueError, match="cannot be viewed without a copy"):
+        np.asarray(opened, copy=False)
+
+
 def test_a_slice_of_zarr_can_be_changed():
     zarr.create_array("x.zarr", data=X)
     opened = cqsa.open("x.zarr")
