@@ -68,6 +68,8 @@ def absolute_path(path: str | os.PathLike[str]) -> str:
     Links are resolved only if ``abspath`` would lead elsewhere, and only up to the last "..".
     """
     plain = os.path.abspath(path)
+    if os.pardir not in os.fsdecode(path):  # splitting it would take longer than the rest of this function
+        return plain
     names = PurePath(os.fsdecode(path)).parts
     if os.pardir not in names or not can_name_a_file(os.fsdecode(path)):
         return plain

@@ -38,7 +38,7 @@ WRITE_AGAIN = "Copy or write it again."
 def first_bytes(path: str) -> bytes | None:
     """The first bytes of a file; None if ``path`` is not a file that can be read."""
     if os.path.isfile(path):
-        with suppress(OSError), open(path, "rb") as file:
+        with suppress(OSError), open(path, "rb", buffering=0) as file:
             return file.read(_START_BYTES)
     return None
 

@@ -59,7 +59,7 @@ def read(path: str) -> FlatFile:
         # Look for further arrays that end with the record of an output, which names them.
         arrays = [first]
         with suppress(StorageError):  # no further array follows
-            while _may_have_record(arrays):
+            while _may_have_record(arrays, size):
                 file.seek(arrays[-1].offset + arrays[-1].nbytes)
                 array = read_header(file, path)
                 check_end(array, path, size)
@@ -70,10 +70,12 @@ def read(path: str) -> FlatFile:
     return FlatFile(KIND, {WHOLE_FILE: first})
 
 
-def _may_have_record(arrays: list[FlatArray]) -> bool:
+def _may_have_record(arrays: list[FlatArray], file_bytes: int) -> bool:
     """Whether to look behind these first ``arrays``. An output has any number of tables, but all are aligned."""
     last = arrays[-1]
-    return last.unusable is None and (len(arrays) <= _MAX_ARRAYS or last.offset % ALIGNMENT == 0)
+    if last.unusable is not None or last.offset + last.nbytes >= file_bytes:
+        return False
+    return len(arrays) <= _MAX_ARRAYS or last.offset % ALIGNMENT == 0
 
 
 def _refuse_raw_file(file: IO[bytes], path: str) -> None:

@@ -13,7 +13,7 @@ from ..base.dtypes import INTEGERS
 
 _BIT_FIELD_BYTES = (1, 2, 4, 8)
 _NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
-_NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
+_NUMBERS = [(dtype, h5t.py_create(dtype)) for dtype in (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))]
 
 
 def flag_dtype(stored: h5t.TypeID) -> np.dtype | None:
@@ -42,4 +42,4 @@ def _names_false_and_true(enum: h5t.TypeEnumID) -> bool:
 
 def number_dtype(stored: h5t.TypeID) -> np.dtype | None:
     """Return NumPy's type for floats or integers in either byte order; None for other types, and unusual formats."""
-    return next((dtype for dtype in _NUMBERS if stored == h5t.py_create(dtype)), None)
+    return next((dtype for dtype, its_type in _NUMBERS if stored == its_type), None)

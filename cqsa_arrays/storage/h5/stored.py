@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import h5py
 import numpy as np
-from h5py import h5t
+from h5py import h5a, h5t
 
 from ...system.errors import ArgumentError, StorageError
 from ...system.text import as_text
@@ -16,6 +17,7 @@ from ..base.dtype_advice import dtype_advice
 from ..base.dtypes import BFLOAT16, NAMES, NEVER_BOOLEAN
 from ..base.layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
 from ..metadata.conventions import (
+    changes_meaning,
     describe_encoding,
     layout_advice,
     names_bfloat16,
@@ -30,15 +32,15 @@ from ..metadata.conventions import (
 )
 from ..metadata.coordinate_variable import plain_value
 from ..metadata.dataset_names import name_in_file
-from ..metadata.dataset_storage import has_external_files, has_variable_length, storage_kind
-from ..metadata.encoding import encoding_of, unapplied_type
-from ..metadata.layout_attribute import StatedLayout, refuse_doubtful_layout, stated_layout
+from ..metadata.dataset_storage import has_external_files, has_variable_length, kind_in
+from ..metadata.encoding import Encoding, UnappliedType, encoding_of, unapplied_type
+from ..metadata.layout_attribute import RECORD, StatedLayout, refuse_doubtful_layout, stated_layout
 from ..metadata.netcdf import netcdf_shape, scales_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
-from ..metadata.times import time_unit
+from ..metadata.times import TimeUnit, time_unit
 from ..sources.stored_array import StoredArray
-from .file_path import DEFAULT_DRIVERS, path_of, status_at
+from .file_path import DEFAULT_DRIVERS, OpenFile, path_of, status_at
 from .filters import missing_filters
 from .flags import flag_dtype, members_of, number_dtype
 from .links import decoded, storage_errors
@@ -56,6 +58,8 @@ _CLASSES = {
     h5t.ARRAY: "arrays",
 }
 _PYTABLES_ARRAYS = ("ARRAY", "CARRAY", "EARRAY")  # values of the attribute CLASS
+# The attributes of dimension scales, and the record of a layout.
+_AXIS_ATTRIBUTES = ("CLASS", "NAME", "DIMENSION_LIST", RECORD)
 _SHOWN_MEMBERS = 4  # of an enum, in a message
 
 _BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
@@ -70,43 +74,32 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
     meaning is in doubt. Raises StorageError for external storage and truncated files. ``undecoded`` takes the values as
     they are stored, whatever attributes say. The sources of a virtual dataset are left to ``with_sources``.
     """
-    location = location_of(dataset)
+    file = OpenFile.of(dataset)
+    name = name_in_file(dataset)
+    location = f"{file.filename}:{decoded(name)}"
     with storage_errors(location):
-        kind = storage_kind(dataset)
-        _refuse_external_storage(dataset, location)
-        if not undecoded:
-            refuse_placeholder(dataset, argument)
-            refuse_matlab_object(dataset.attrs, location, argument)
-        ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
-        refuse_empty_matlab_array(dataset, location, argument)
-        flags = dtype_of_flags(dataset)
-        dtype = _read_dtype(dataset, argument) if flags is None else flags
+        meaning = _meaning_of_bare_floats(dataset) or _stated_meaning(dataset, argument, location, layout, undecoded)
+        reversed_by = reversing_program(dataset, name) if layout is None else ""
         properties = dataset.id.get_create_plist()  # only now that strings are refused: see ``dataset_storage``
-        encoding = None if ignored_encoding else encoding_of(dataset, dtype, argument, location, is_hdf5_input=True)
-        reversed_by = reversing_program(dataset) if layout is None else ""
-        shape = netcdf_shape(dataset)
-        chunks = dataset.chunks
+        if properties.get_external_count():
+            raise _external_storage_error(location)
+        kind = kind_in(properties)
+        chunks = properties.get_chunk() if kind == "chunked" else None
         pipeline = (properties.get_filter(i) for i in range(properties.get_nfilters()))
         filters = tuple(filter_name.decode() for _, _, _, filter_name in pipeline)
-        unreadable = missing_filters(dataset)
-        dimension_names = dimensions(dataset)
-        stated = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else StatedLayout()
-        units = stated_unit(dataset.attrs)
-        times = time_unit(dataset.attrs) if units else None
-        calendar = stated_calendar(dataset.attrs) if units else ""
-        unapplied = unapplied_type(dataset, dtype, encoding)
-        nan_fill = nan_fill_of(dataset, dtype)
+        unreadable = missing_filters(dataset) if filters else None
+    shape = meaning.shape
     if shape is None:  # HDF5's null dataspace
         sentence = f"{dataset.name} has no elements"
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", sentence=sentence)
     if kind != "virtual" and is_grid_only(layout, len(shape)):
         axes = NO_LAYOUT
     else:
-        axes = _layout(stated.name, layout, len(shape), argument, location)
-    path = path_of(dataset.file)
-    status = status_at(dataset.file, path)
-    size = math.prod(shape) * dtype.itemsize
-    not_mapped = _why_not_mapped(dataset, kind, size, status is not None)  # a reason, or None
+        axes = _layout(meaning.layout.name, layout, len(shape), argument, location)
+    path = path_of(file)
+    status = status_at(file, path)
+    size = math.prod(shape) * meaning.dtype.itemsize
+    not_mapped = kind if kind != "contiguous" else _why_not_mapped(dataset, file, meaning, size, status is not None)
     offset = dataset.id.get_offset() if not_mapped is None else None
     if status and offset is not None and status.st_size < offset + size:
         raise StorageError(
@@ -115,10 +108,10 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         )
     return StoredArray(
         path=path,
-        name=decoded(name_in_file(dataset)),
+        name=decoded(name),
         shape=shape,
         layout=axes,
-        dtype=dtype,
+        dtype=meaning.dtype,
         kind=kind,
         chunks=chunks,
         filters=filters,
@@ -127,26 +120,108 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         file_size=status.st_size if status else 0,
         file_mtime_ns=status.st_mtime_ns if status else 0,
         file_inode=status.st_ino if status else 0,
-        opaque=_is_unmarked_opaque(dataset),
+        opaque=meaning.is_opaque,
         unreadable=unreadable,
-        dimensions=dimension_names,
+        dimensions=meaning.dimensions,
+        encoding=meaning.encoding,
+        ignored_encoding=meaning.ignored_encoding,
+        units=meaning.units,
+        time_unit=meaning.time_unit,
+        reversed_by=reversed_by,
+        written_shape=meaning.written_shape,
+        unapplied_type=meaning.unapplied_type,
+        holds_flags=meaning.holds_flags,
+        nan_fill=meaning.nan_fill,
+        calendar=meaning.calendar,
+        layout_doubt=meaning.layout.doubt,
+    )
+
+
+class _Meaning(NamedTuple):
+    """What the type and the attributes of a dataset say. ``StoredArray`` explains the fields."""
+
+    dtype: np.dtype
+    shape: tuple[int, ...] | None
+    written_shape: tuple[int, ...] | None = None
+    is_opaque: bool = False
+    is_shortened: bool = False
+    holds_flags: bool = False
+    encoding: Encoding | None = None
+    ignored_encoding: str = ""
+    dimensions: tuple[str, ...] | None = None
+    layout: StatedLayout = StatedLayout()
+    units: str | None = None
+    time_unit: TimeUnit | None = None
+    calendar: str = ""
+    unapplied_type: UnappliedType | None = None
+    nan_fill: str = ""
+
+
+def _meaning_of_bare_floats(dataset: h5py.Dataset) -> _Meaning | None:
+    """Return what ``_stated_meaning`` would, if it has ordinary floats and no attribute that matters; else None.
+
+    Asking h5py for each attribute takes longer than a short call.
+    """
+    stored = dataset.id.get_type()
+    dtype = number_dtype(stored) if stored.get_class() == h5t.FLOAT else None
+    if dtype is None:
+        return None
+    names: list[bytes] = []
+    h5a.iterate(dataset.id, names.append)
+    if any(name in _AXIS_ATTRIBUTES or changes_meaning(name) for name in map(decoded, names)):
+        return None
+    shape = dataset.shape
+    return _Meaning(dtype, shape) if shape else None
+
+
+def _stated_meaning(
+    dataset: h5py.Dataset, argument: str, location: str, layout: str | Layout | None, undecoded: bool
+) -> _Meaning:
+    """Read the type and the attributes of any dataset. Raises as ``inspect`` does."""
+    if has_external_files(dataset):  # this error comes before those of its type and attributes
+        raise _external_storage_error(location)
+    if not undecoded:
+        refuse_placeholder(dataset, argument)
+        refuse_matlab_object(dataset.attrs, location, argument)
+    ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
+    refuse_empty_matlab_array(dataset, location, argument)
+    flags = dtype_of_flags(dataset)
+    shortened = shortened_dtype(dataset.id.get_type())  # the type to which HDF5 converts such numbers
+    dtype = shortened if flags is None else flags
+    if dtype is None:
+        dtype = stored_dtype(dataset, argument)
+    encoding = None if ignored_encoding else encoding_of(dataset, dtype, argument, location, is_hdf5_input=True)
+    shape = netcdf_shape(dataset)
+    dimension_names = dimensions(dataset)
+    stated = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else StatedLayout()
+    units = stated_unit(dataset.attrs)
+    return _Meaning(
+        dtype=dtype,
+        shape=shape,
+        written_shape=None if shape == dataset.shape else dataset.shape,
+        is_opaque=_is_unmarked_opaque(dataset),
+        is_shortened=shortened is not None,
+        holds_flags=flags is not None,
         encoding=encoding,
         ignored_encoding=ignored_encoding,
+        dimensions=dimension_names,
+        layout=stated,
         units=units,
-        time_unit=times,
-        reversed_by=reversed_by,
-        written_shape=None if shape == dataset.shape else dataset.shape,
-        unapplied_type=unapplied,
-        holds_flags=flags is not None,
-        nan_fill=nan_fill,
-        calendar=calendar,
-        layout_doubt=stated.doubt,
+        time_unit=time_unit(dataset.attrs) if units else None,
+        calendar=stated_calendar(dataset.attrs) if units else "",
+        unapplied_type=unapplied_type(dataset, dtype, encoding),
+        nan_fill=nan_fill_of(dataset, dtype),
     )
+
+
+def has_scales(dataset: h5py.Dataset) -> bool:
+    """Whether an axis of ``dataset`` has a dimension scale."""
+    return bool(h5a.exists(dataset.id, b"DIMENSION_LIST"))
 
 
 def dimensions(dataset: h5py.Dataset) -> tuple[str, ...] | None:
     """Return the names of the dimension scales of ``dataset``, as netCDF-4 uses them; None unless each axis has one."""
-    scales = scales_of(dataset) if "DIMENSION_LIST" in dataset.attrs else None
+    scales = scales_of(dataset) if has_scales(dataset) else None
     paths = [scale.name for scale in scales or ()]
     return tuple(decoded(path).rpartition("/")[2] for path in paths) if paths and None not in paths else None
 
@@ -192,12 +267,6 @@ def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | L
 def location_of(dataset: h5py.Dataset) -> str:
     """File and name of ``dataset``, for errors."""
     return f"{dataset.file.filename}:{decoded(name_in_file(dataset))}"
-
-
-def _read_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
-    """Return the ``stored_dtype``, or the type to which HDF5 converts numbers of a shortened precision."""
-    shortened = shortened_dtype(dataset.id.get_type())
-    return stored_dtype(dataset, argument) if shortened is None else shortened
 
 
 def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
@@ -325,25 +394,22 @@ def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: 
     raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
 
 
-def _refuse_external_storage(dataset: h5py.Dataset, location: str) -> None:
-    if has_external_files(dataset):
-        remedy = "Copy it to a regular dataset."
-        raise StorageError(f"{location} keeps its data in external files, which are not followed. {remedy}")
+def _external_storage_error(location: str) -> StorageError:
+    remedy = "Copy it to a regular dataset."
+    return StorageError(f"{location} keeps its data in external files, which are not followed. {remedy}")
 
 
-def _why_not_mapped(dataset: h5py.Dataset, kind: str, size: int, on_disk: bool) -> str | None:
-    """Why the elements, ``size`` bytes, cannot be read directly from the file; None if they can."""
-    if kind != "contiguous":
-        return kind
-    if shortened_dtype(dataset.id.get_type()) is not None:
+def _why_not_mapped(dataset: h5py.Dataset, file: OpenFile, meaning: _Meaning, size: int, on_disk: bool) -> str | None:
+    """Why the ``size`` bytes of a contiguous dataset cannot be read directly from the file; None if they can."""
+    if meaning.is_shortened:
         return "numbers of a shortened precision"
-    if dataset.file.driver not in DEFAULT_DRIVERS:
-        return f"not a plain file (h5py driver {dataset.file.driver})"
+    if file.driver not in DEFAULT_DRIVERS:
+        return f"not a plain file (h5py driver {file.driver})"
     if not on_disk:
         return "its file was renamed or removed"
-    if dataset.file.mode != "r":
+    if file.mode != "r":
         return "its file is open for writing"
-    stored_bytes = dataset.id.get_storage_size()  # asked last: for chunked data, HDF5 would visit every chunk
+    stored_bytes = dataset.id.get_storage_size()
     if size == 0 or stored_bytes == 0:
         # get_offset() is not enough: in a file with a user block it is a number even if nothing is allocated.
         return "no space allocated yet"

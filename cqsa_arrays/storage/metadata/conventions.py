@@ -446,14 +446,19 @@ def normalize(name: object) -> str:
     return str(name).lower().replace("_", "")
 
 
-def reversing_program(dataset: h5py.Dataset) -> str:
-    """Return the program that wrote ``dataset``, if it shows the axes in reverse order; else ""."""
-    if "MATLAB_class" in dataset.attrs:
+def reversing_program(dataset: h5py.Dataset, name: str | bytes | None) -> str:
+    """Return the program that wrote ``dataset``, if it shows the axes in reverse order; else "".
+
+    ``name`` is its ``name_in_file``.
+    """
+    from h5py import h5a
+
+    if h5a.exists(dataset.id, b"MATLAB_class"):
         return "MATLAB"
-    name = name_in_file(dataset)
-    if name is not None and "OCTAVE_NEW_FORMAT" in dataset.file[posixpath.dirname(name)].attrs:
-        return "Octave"
-    return ""
+    if name is None:
+        return ""
+    path = name.encode("utf-8", "surrogateescape") if isinstance(name, str) else name
+    return "Octave" if h5a.exists(dataset.id, b"OCTAVE_NEW_FORMAT", obj_name=posixpath.dirname(path)) else ""
 
 
 def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) -> None:
@@ -461,7 +466,8 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
 
     Call this only if the caller has not given the layout of the stored axes.
     """
-    refuse_reversed(reversing_program(dataset), dataset.shape or (), location, location, argument)
+    program = reversing_program(dataset, name_in_file(dataset))
+    refuse_reversed(program, dataset.shape or (), location, location, argument)
 
 
 def refuse_reversed(program: str, shape: tuple[int, ...], location: str, reference: str, argument: str) -> None:

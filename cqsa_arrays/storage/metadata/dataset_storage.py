@@ -33,12 +33,17 @@ def has_sequences(dataset_id: Any) -> bool:
 
 def storage_kind(dataset: Any) -> str:
     """HDF5's layout of ``dataset``: compact, contiguous, chunked or virtual."""
-    from h5py import h5d
-
     if has_variable_length(dataset.id):
         return _kind_by_allocation(dataset)
+    return kind_in(dataset.id.get_create_plist())
+
+
+def kind_in(properties: Any) -> str:
+    """Return the ``storage_kind`` of a dataset with these creation properties."""
+    from h5py import h5d
+
     kinds = {h5d.COMPACT: "compact", h5d.CONTIGUOUS: "contiguous", h5d.CHUNKED: "chunked", h5d.VIRTUAL: "virtual"}
-    return kinds[dataset.id.get_create_plist().get_layout()]
+    return kinds[properties.get_layout()]
 
 
 def is_virtual(dataset: Any) -> bool:

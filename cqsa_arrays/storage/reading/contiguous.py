@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from copy import copy
 from typing import Self
 
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.caches import lazy_attribute
 from ...system.maps import heap_bytes
 from ...system.platforms import host
 from ..base.archives import UnpackedFile
@@ -53,16 +54,23 @@ class ContiguousInput(Source):
     def __init__(self, stored: StoredArray) -> None:
         assert stored.offset is not None
         member = stored.compressed_member
+        self._stored = stored
         self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
         self._window_bytes = 0  # how much of the file is mapped at a time; 0 for positioned reads
         # The byte range of the elements in their file; None for a compressed member of an archive.
         self.place = None if member else Range(stored.offset, stored.offset + stored.nbytes)
         self.dtype = stored.dtype
         self.identity = stored.identity
-        self.content_key = stored.content_key
         self.nan_fill = stored.nan_fill
-        form = "unpacked to a temporary file" if member else "contiguous"
-        self.description = f"{stored.description}, {form}"
+
+    @lazy_attribute
+    def content_key(self) -> Hashable | None:
+        return self._stored.content_key
+
+    @lazy_attribute
+    def description(self) -> str:
+        form = "unpacked to a temporary file" if self._stored.compressed_member else "contiguous"
+        return f"{self._stored.description}, {form}"
 
     @property
     def bytes_read(self) -> int:  # type: ignore[override]
@@ -108,8 +116,13 @@ class ContiguousSource(ContiguousInput, TokenSource):
         self.shape = stored.logical_shape
         self.layout = stored.layout
         self._rows = Rows(self.shape, self.dtype, stored.offset, self.token_major)
-        self._elements = StridedArray(stored.shape, stored.dtype, stored.offset, fortran=stored.fortran)
         self.cell = 1, self._rows.row_shape[0], 1, self.shape[3]
+
+    @lazy_attribute
+    def _elements(self) -> StridedArray:
+        stored = self._stored
+        assert stored.offset is not None
+        return StridedArray(stored.shape, stored.dtype, stored.offset, fortran=stored.fortran)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """A buffer, which any compute type may need: a block's memory order may differ from the file's.

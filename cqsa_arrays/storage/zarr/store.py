@@ -86,6 +86,8 @@ def is_group(path: str) -> bool:
 
 def is_store(path: str) -> bool:
     """Whether the folder ``path`` is a Zarr array or group."""
+    if not (os.path.isdir(path) or path.endswith(ZARR_METADATA)):  # one look at the disk instead of six
+        return False
     return metadata_file(path) is not None or is_group(path)
 
 
