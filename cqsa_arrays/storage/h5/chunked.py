@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 
 import h5py
 import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
+from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
 from ...system.maps import allocate, heap_bytes
 from ...system.workers import raise_if_dropped
@@ -41,6 +42,8 @@ from .strips import STRIP_BYTES, PlainChunks
 LIBRARY_BYTES = 1 << 20
 # Memory that filters need, in chunks: the stored chunk, and the decompressed one while its buffer doubles in size.
 FILTER_COPIES = 4
+# Memory for the entry of a chunk in HDF5's cache, rounded up.
+CACHE_ENTRY_BYTES = 1 << 10
 # Chunks that are handed to the decoding threads together.
 CHUNKS_PER_BATCH = 512
 # Reading a chunk without filters this many times takes about as long as passing it through a temporary file.
@@ -58,36 +61,51 @@ class Hdf5Input(Source):
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
         self.dataset = dataset
         self._stored = stored.as_stored
+        self._described = stored
         self._label = self._stored.label
         self._owns_file = owns_file
         self.dtype = stored.dtype
         is_converted = shortened_dtype(dataset.id.get_type()) is not None
         # None unless gzip can be decoded outside h5py.
-        self._inflater = None if is_converted else chunk_inflater(dataset, stored.dtype)
+        self._inflater = chunk_inflater(dataset, stored.dtype) if stored.filters and not is_converted else None
         self._is_filled = fills_unwritten(dataset)
         self._threads = 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
         self.chunks_note = stored.chunks_note
-        self.is_writable = not owns_file and dataset.file.mode != "r"
+        callers_file = None if owns_file else h5py.File(dataset.id)
+        self.is_writable = callers_file is not None and callers_file.mode != "r"
         self.identity = stored.identity
-        self.content_key = stored.content_key
         self.nan_fill = stored.nan_fill
         self.held_bytes = LIBRARY_BYTES + (CONVERSION_BYTES if is_converted else 0)
         self.touched_bytes = CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
         self._callers_file: h5py.h5f.FileID | None = None
         self._chunk_cache_bytes = 0  # HDF5's own cache
-        if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
-            self._callers_file = dataset.file.id
+        if stored.chunks and callers_file is not None:  # it has HDF5's larger caches
+            self._callers_file = callers_file.id
             _, self._chunk_cache_bytes, _ = dataset.id.get_access_plist().get_chunk_cache()
             metadata_bytes, *_ = self._callers_file.get_mdc_size()
-            index_bytes = min(INDEX_ENTRY_BYTES * chunk_count(dataset), METADATA_GROWTH * metadata_bytes)
-            self.held_bytes += self._chunk_cache_bytes + index_bytes
+            count = chunk_count(dataset)
+            index_bytes = min(INDEX_ENTRY_BYTES * count, METADATA_GROWTH * metadata_bytes)
+            self.held_bytes += self._cached_bytes(count) + index_bytes
             self.has_cache = True  # inputs that share this source count these caches once
         self._plain: PlainChunks | None = None  # None unless it has chunks without filters
         if self._stored.chunks and not stored.filters:
             shape = self._stored.written_shape or self._stored.shape
             self._plain = PlainChunks(shape, self._stored.chunks, self.dtype.itemsize, self._chunk_cache_bytes)
+
+    @lazy_attribute
+    def content_key(self) -> Hashable | None:
+        return self._described.content_key
+
+    def _cached_bytes(self, count: int) -> int:
+        """Return how much of HDF5's cache ``count`` chunks can fill. It takes no chunk that is larger than itself."""
+        chunk_bytes = self._stored.chunk_bytes
+        if chunk_bytes > self._chunk_cache_bytes:
+            return 0
+        if self._stored.filters:  # the buffer of a decoded chunk may have doubled beyond its size
+            chunk_bytes *= 2
+        return min(self._chunk_cache_bytes, count * (chunk_bytes + CACHE_ENTRY_BYTES))
 
     def _chunk_copies_bytes(self) -> int:
         """Return the memory that HDF5 and ``read_slab`` take for whole chunks during a read."""
