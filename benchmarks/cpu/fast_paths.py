@@ -30,7 +30,6 @@ from cqsa_arrays import masks
 from cqsa_arrays.calls import whole_call
 from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
-from cqsa_arrays.scoring.masking import tables
 from cqsa_arrays.system.caches import clear_plan_caches
 
 TURNS = 5
@@ -81,7 +80,7 @@ def masks_of_entries() -> Iterator[Case]:
     yield Case("lengths as arrays", "decoding, a batch of 32 with new lengths", loop(decode), switched_off)
 
 
-def masks_of_one_piece() -> Iterator[Case]:
+def masks_of_few_pieces() -> Iterator[Case]:
     q = normal(8, 1, 64)
     k, v = normal(2, 8, 8192, 64)
 
@@ -89,12 +88,8 @@ def masks_of_one_piece() -> Iterator[Case]:
         mask = cqsa.causal(offset=512 + number) & cqsa.window(256, 256, offset=512 + number)
         return cqsa.attention(q, k, v, mask=mask, **ONE_THREAD)
 
-    def as_tables(one: list[int], other: list[int]) -> Any:
-        both = np.array([[*one, *other[1:]]]).T
-        return tables.simplified(tables._common(both, np.array([tables.MAX_TOKENS])))
-
-    switched_off = replacing("scoring.masking.tables._common_of_pieces", as_tables)
-    yield Case("masks of one piece", "decoding, `causal & window` with a new offset", loop(decode), switched_off)
+    switched_off = replacing("scoring.masking.tables.FEW_PIECES", 0)
+    yield Case("masks of few pieces", "decoding, `causal & window` with a new offset", loop(decode), switched_off)
 
 
 def thread_pool() -> Iterator[Case]:
@@ -210,7 +205,7 @@ def strips() -> Iterator[Case]:
 
 KINDS = (
     masks_of_entries,
-    masks_of_one_piece,
+    masks_of_few_pieces,
     sorted_positions,
     thread_pool,
     divided_keys,

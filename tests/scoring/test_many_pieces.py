@@ -114,6 +114,7 @@ def test_a_mask_that_does_not_fit_in_memory_is_refused_by_name(monkeypatch):
         raise MemoryError("Unable to allocate 381. MiB")
 
     segments = cqsa.segments([0, 0, 1])
+    monkeypatch.setattr(tables, "FEW_PIECES", 0)  # these tables stand for long ones
     monkeypatch.setattr(tables, "of_parts", refuse)
     for build in (
         lambda: cqsa.segments([0, 0, 1]),

@@ -215,7 +215,7 @@ def _common(one: PiecewiseMask, other: PiecewiseMask) -> PiecewiseMask:
     table = tables.common(one.table, other.table)
     sizes = common_sizes(one, other)
     for mask in (one, other):
-        if mask.sizes == sizes and np.array_equal(mask.table, table):
+        if mask.sizes == sizes and (mask.table is table or np.array_equal(mask.table, table)):
             return mask
     return piecewise(table, sizes[2:])
 

@@ -15,20 +15,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..ranges import Range
+from . import few_pieces
 from .base import ANY
+from .few_pieces import END as END
+from .few_pieces import MAX_TOKENS as MAX_TOKENS
+from .few_pieces import NOTHING as NOTHING
 from .table_parts import aligned, distinct, joined, pieces_at, with_stops
 
 # int64; Python integers where numbers of pairs exceed 64 bits.
 Table = NDArray[Any]
-# Tokens are fewer than MAX_TOKENS. Bounds beyond END are cut to it, so that all sums fit 64 bits.
-MAX_TOKENS = ANY.stop
-END = 2 * ANY.stop
 # The rows of a table. LOW and HIGH are those of ``at`` and ``slope`` of each bound.
 START = 0
 LOW = (1, 2)
 HIGH = (3, 4)
-# The bounds of a piece without keys. They are the most extreme ones, so they win in every intersection.
-NOTHING = (END, 0, -END, 0)
+# Operations on at most this many pieces in all use ``few_pieces``.
+FEW_PIECES = 8
 # Long tables are processed in slices of this many pieces: temporary arrays take some 200 bytes for each.
 SLICE_PIECES = 1 << 15
 
@@ -46,8 +47,18 @@ def table_of(starts: NDArray[np.int64], low: NDArray[np.int64], high: NDArray[np
     return simplified(table)
 
 
+def _are_few(*tables: Table) -> bool:
+    return sum([table.shape[1] for table in tables]) <= FEW_PIECES
+
+
+def _of_pieces(pieces: Sequence[few_pieces.Piece]) -> Table:
+    return np.array(pieces, np.int64).T
+
+
 def simplified(table: Table) -> Table:
     """Give all empty pieces the bounds ``NOTHING``, and merge neighbours with equal bounds. Overwrites ``table``."""
+    if _are_few(table):
+        return _of_pieces(few_pieces.simplified(table.T.tolist()))
     return of_parts(_parts(table))
 
 
@@ -126,6 +137,8 @@ def rectangles_of_pieces(pieces: Table, ends: Table, rows: Range) -> tuple[Table
 
 def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
     """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees in one of the layers."""
+    if _are_few(*layers):
+        return few_pieces.runs([table.T.tolist() for table in layers], rows)
     parts = []
     for some in slices(layers, rows):
         keys = np.maximum(rectangles(layers, some)[1], 0)
@@ -136,6 +149,8 @@ def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
 
 def shows_keys(table: Table) -> bool:
     """Whether any row sees a key."""
+    if _are_few(table):
+        return bool(runs([table], ANY))
     for some in slices([table], ANY):
         _, (_, key_stops), _ = rectangles([table], some)
         if (key_stops > 0).any():
@@ -260,6 +275,9 @@ def outside(table: Table) -> tuple[Table, Table]:
 
     If the interval of a row is empty, all keys count as before it.
     """
+    if _are_few(table):
+        sides = few_pieces.outside(table.T.tolist())
+        return _of_pieces(sides.before), _of_pieces(sides.after)
     before = of_parts(before for before, _ in _outside_parts(table))
     after = of_parts(after for _, after in _outside_parts(table))
     return before, after
@@ -312,8 +330,13 @@ def transposed_pieces(rows: Table, keys: Table, slopes: Table) -> Table:
 
 def common(one: Table, other: Table) -> Table:
     """Return the table of the pairs that both show. It is not a copy if it equals one of them."""
-    if one.shape[1] == other.shape[1] == 1:
-        return _common_of_pieces(one[:, 0].tolist(), other[:, 0].tolist())
+    if _are_few(one, other):
+        first = one.T.tolist()
+        second = other.T.tolist()
+        pieces = few_pieces.common(first, second)
+        if pieces == first:
+            return one
+        return other if pieces == second else _of_pieces(pieces)
     parts = _with_ends(aligned(_parts(one), _parts(other)))
     return of_parts(starmap(_common, parts), one, other)
 
@@ -352,26 +375,6 @@ def narrower(first: Table, second: Table, starts: Table) -> Table:
         result.append(np.where(takes_first, first[at], second[at]))
         result.append(np.where(takes_first, first[slope], second[slope]))
     return np.stack(result)
-
-
-def _common_of_pieces(one: list[int], other: list[int]) -> Table:
-    """Return ``common`` of two single pieces. It uses Python's integers, because loops do this for each small call."""
-    crossings = {
-        (other[at] - one[at]) * (one[slope] - other[slope]) for at, slope in (LOW, HIGH) if one[slope] != other[slope]
-    }
-    starts = [-END, *sorted(row for row in crossings if abs(row) < MAX_TOKENS)]
-    pieces = []
-    all_show_keys = True
-    for start, end in zip(starts, [*starts[1:], MAX_TOKENS], strict=True):
-        row = max(start, -MAX_TOKENS)
-        sample = min(max(start, 0), end - 1)  # the row of the piece that is nearest to row 0
-        # Compare the bounds as (value at the first row, slope, at).
-        _, low_slope, low = max((piece[1] + piece[2] * row, piece[2], piece[1]) for piece in (one, other))
-        _, high_slope, high = min((piece[3] + piece[4] * row, piece[4], piece[3]) for piece in (one, other))
-        pieces.append((start, low, low_slope, high, high_slope))
-        all_show_keys &= low + low_slope * sample < high + high_slope * sample
-    table = np.array(pieces, np.int64).T
-    return table if all_show_keys else simplified(table)
 
 
 def _first_rows_above(table: Table, bound: tuple[int, int]) -> Iterator[Table]:
