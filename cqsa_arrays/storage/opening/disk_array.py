@@ -20,7 +20,7 @@ from ...system.units import format_bytes
 from .. import h5
 from ..base.layout import MAX_FILE_RANK, NO_LAYOUT, Layout
 from ..base.placement import Indices
-from ..base.selection import select
+from ..base.selection import gathers_rows, select
 from ..coordinates.stored_labels import StoredLabels, labels_in_file
 from ..lookup.inspection import Locking, input_names, inspect_array, opened_dataset
 from ..lookup.joining import check_fit, parts_fit, with_encodings
@@ -46,8 +46,10 @@ class DiskArray:
     `open` returns such arrays, and so does every operation whose ``out`` is a path. Pass one to any operation as an
     input, slice it to get a NumPy array, or read all of it with ``np.array``.
 
-    Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. A
-    slice is a copy, as in h5py. The exception is a slice of contiguous data that takes more than a quarter of the
+    Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. In
+    every format, an array of indices of any shape gathers rows, with only a few chunks in memory at a time.
+
+    A slice is a copy, as in h5py. The exception is a slice of contiguous data that takes more than a quarter of the
     memory of the machine or container: it is a read-only view of a memory map. ``np.asarray`` copies at any size, but
     returns such a view with ``copy=False``, and raises ValueError if the values cannot be mapped. A contiguous array
     that was sliced keeps its map, and with it a file descriptor and address space, until it and its views are deleted.
@@ -179,9 +181,10 @@ class DiskArray:
             return select(shape, self.dtype, key, self._read_parts)
         if self.stored.offset is not None:
             return self._mapped_values(key)
-        if self.stored.transposed:
+        is_zarr = self.stored.kind in zarr_store.KINDS
+        if self.stored.transposed or (is_zarr and gathers_rows(key, self.ndim)):  # zarr refuses such a key
             return select(self.shape, self.dtype, key, partial(read_wanted, self.stored, self.locking))
-        if self.stored.kind in zarr_store.KINDS:
+        if is_zarr:
             return zarr_store.read_values(self.stored, key)
         with opened_dataset(self.stored.path, self.locking, self.stored.name) as dataset:
             elements = h5.indexing.read_selection(dataset, key, self.stored.dtype, self.stored.shape)
