@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,6 +20,7 @@ class EmptyRowCount:
 
     missing: MissingRows | None = None
     is_complete: bool = True  # false if a GPU had no states or no memory to count with
+    count_flags: Callable[[Any], Any] = np.count_nonzero
     _counts: list[Any] = field(default_factory=list)  # they stay on a GPU, so that its run need not wait
 
     def add(self, is_empty: Any, rows: Range) -> None:
@@ -26,7 +28,7 @@ class EmptyRowCount:
         if self.missing is not None:
             xp = sys.modules["cupy"] if is_cupy(is_empty) else np
             is_empty = is_empty & xp.asarray(~self.missing.within(rows))
-        self._counts.append(is_empty.sum())
+        self._counts.append(self.count_flags(is_empty))
 
     def add_total_of(self, other: EmptyRowCount) -> None:
         """Count the rows of a run that has ended."""

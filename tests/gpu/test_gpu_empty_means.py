@@ -101,6 +101,27 @@ def test_the_count_takes_little_memory_and_keeps_none(monkeypatch, caplog):
 
 
 @pytest.mark.mock_ci
+def test_the_count_uses_no_reduction_of_cupy(monkeypatch):
+    """By default, CuPy compiles CUB for a sum, which takes seconds. The mock switches that off."""
+    from cqsa_arrays.engine.empty_rows import EmptyRowCount
+
+    class Flags(cupy.ndarray):
+        sum = None
+
+    def add_and_total(count, is_empty, rows):
+        add(count, is_empty.view(type=Flags), rows)
+        cupy.cuda.get_current_stream().synchronize()
+        totals.append(count.total())
+
+    totals, add = [], EmptyRowCount.add
+    times, values, keywords = series_with_gap(300)
+    monkeypatch.setattr(EmptyRowCount, "add", add_and_total)
+    monkeypatch.setattr(cupy, "count_nonzero", None)
+    cqsa.attention(times, times, values, **keywords, device="cuda:0")
+    assert totals[-1] == 11
+
+
+@pytest.mark.mock_ci
 def test_a_second_attempt_counts_anew(monkeypatch, caplog):
     from cqsa_arrays.calls import run
 

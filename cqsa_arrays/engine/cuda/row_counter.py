@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from functools import cache
+from typing import Any
+
+import cupy
 from cupy.cuda import MemoryPool, Stream, using_allocator
 
 from ...scoring.block_statistics import BlockStatistics
@@ -17,12 +21,25 @@ from .kernel import DeviceState
 COUNTED_ROWS = 1 << 18
 
 
+@cache
+def _adding_kernel() -> cupy.ElementwiseKernel:
+    code = "if (is_set) atomicAdd(&count[0], 1u)"
+    return cupy.ElementwiseKernel("bool is_set", "raw uint32 count", code, "cqsa_count_flags")
+
+
+def _count_flags(flags: Any) -> Any:
+    """Queue the count of at most 2^32 ``flags``. For ``sum``, CuPy would compile CUB, which takes seconds."""
+    count = cupy.zeros(1, "uint32")
+    _adding_kernel()(flags, count)
+    return count[0]
+
+
 class EmptyRowCounter:
     """Adds the empty rows of one GPU to the ``count`` of a call. If the GPU is full, it gives the count up."""
 
     def __init__(self, count: EmptyRowCount) -> None:
         self._count = count
-        self._on_device = EmptyRowCount(count.missing)
+        self._on_device = EmptyRowCount(count.missing, count_flags=_count_flags)
         self._pool = MemoryPool()  # the caller's pool would keep the flags for streams that end with the run
 
     def add(self, state: DeviceState, rows: Range, stream: Stream) -> None:

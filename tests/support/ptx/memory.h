@@ -64,6 +64,15 @@ STORE(u8) STORE(u16) STORE(u32) STORE(u64)
         return 0;                                                                           \
     }
 ATOMIC(min, <) ATOMIC(max, >)
+OPERATION(atom_add_u32) {
+    EACH_LANE(lane, lanes) {
+        u32 *memory = (u32 *)locate(warp, lane, address_of(warp, operands, lane), 4, 4);
+        u32 before = *memory;
+        *memory = before + (u32)R(4)[lane];
+        R(3)[lane] = before;
+    }
+    return 0;
+}
 
 // Operands: the local addresses of destination and source, and the size.
 OPERATION(copy_parameter) {
