@@ -45,8 +45,8 @@ def replays():
         yield counted
 
 
-def inputs(rows=ROWS, keys=KEYS):
-    return [cupy.asarray(normal(BATCH, 2, tokens, 32, dtype="f2")) for tokens in (rows, keys, keys)]
+def inputs(rows=ROWS, keys=KEYS, batch=BATCH):
+    return [cupy.asarray(normal(batch, 2, tokens, 32, dtype="f2")) for tokens in (rows, keys, keys)]
 
 
 def outcome(function, *arrays, **keywords):
@@ -74,6 +74,44 @@ def test_new_masks_are_replayed_with_the_bits_of_the_executor(name, replays):
         result = outcome(cqsa.attention, *arrays, **MASKS[name](numbers))
         assert result == outcome_of_executor(cqsa.attention, *arrays, **MASKS[name](numbers))
     assert replays.call_count == 2
+
+
+@pytest.mark.mock_ci
+@pytest.mark.parametrize("name", MASKS)
+def test_a_batch_of_one_is_replayed_too(name, replays):
+    arrays = inputs(batch=1)
+    for numbers in np.arange(10, 10 + CALLS_BEFORE_REPLAY + 2)[:, None]:
+        result = outcome(cqsa.attention, *arrays, **MASKS[name](numbers))
+        assert result == outcome_of_executor(cqsa.attention, *arrays, **MASKS[name](numbers))
+    assert replays.call_count == 2
+    for mask in (cqsa.lengths(KEYS + 1), cqsa.lengths(0), cqsa.causal(-ROWS), cqsa.lengths([5, 6])):
+        assert outcome(cqsa.attention, *arrays, mask=mask) == outcome_of_executor(cqsa.attention, *arrays, mask=mask)
+
+
+@pytest.mark.mock_ci
+def test_a_mask_for_all_entries_does_not_get_the_step_of_their_own():
+    arrays = inputs()
+    warm_up(cqsa.attention, *arrays)
+    mask = cqsa.lengths(5)
+    assert outcome(cqsa.attention, *arrays, mask=mask) == outcome_of_executor(cqsa.attention, *arrays, mask=mask)
+
+
+@pytest.mark.mock_ci
+def test_a_new_offset_of_one_sequence_can_be_captured():
+    arrays = inputs(batch=1)
+    for offset in range(CALLS_BEFORE_REPLAY + 1):
+        expected = cqsa.attention(*arrays, mask=cqsa.causal(offset))
+    out = cupy.zeros_like(expected)
+    for offset in range(CALLS_BEFORE_REPLAY + 1):
+        cqsa.attention(*arrays, mask=cqsa.causal(offset), out=out)
+    out[...] = 0
+    cupy.cuda.get_current_stream().synchronize()
+    with cupy.cuda.Stream(non_blocking=True) as stream:
+        stream.begin_capture()
+        cqsa.attention(*arrays, mask=cqsa.causal(CALLS_BEFORE_REPLAY), out=out)
+        stream.end_capture().launch(stream)
+        stream.synchronize()
+    assert described(out) == described(expected)
 
 
 @pytest.mark.mock_ci(cases="divided keys|statistics|alibi")

@@ -132,7 +132,8 @@ def test_the_tiles_of_a_mask_end_with_their_call(function) -> None:
 def test_large_recordings_share_a_limit(replays, monkeypatch) -> None:
     from cqsa_arrays.engine.cuda import replays as module
 
-    q, k = (cupy.asarray(normal(1, 2, tokens, 32, dtype="f2")) for tokens in (3, 40))
+    # In a batch of one, all offsets would share a recording.
+    q, k = (cupy.asarray(normal(2, 1, tokens, 32, dtype="f2")) for tokens in (3, 40))
     monkeypatch.setattr(module, "MAX_SMALL_BYTES", 0)
     monkeypatch.setattr(module, "MAX_LARGE_BYTES", 8000)  # for two launches
     for offset in (0, 0, 1, 1, 2, 2, 2, 1):

@@ -36,7 +36,7 @@ from ..scores import checked_bias, has_large_bias
 from ..skipping import possible_first_pass
 from ..whole_call import BOUNDS, InputKey, WholeCall, WholeStep, attention_kernel, hidden_queries
 from .call_key import CallDescription, StepKey, describe_call
-from .entry_bounds import EntryBounds, TakesBounds, entry_bands
+from .entry_bounds import EntryBounds, TakesBounds, are_diagonals, bounded_mask
 from .family import MAX_FLOPS, MAX_PAIRS, family_of
 from .inputs import CachedInput, cached_inputs, needs_other_plan
 from .member import Member
@@ -99,7 +99,7 @@ class _AttentionLoop:
         if entry_bounds is not None:
             keys[BOUNDS.name] = BOUNDS
             cached = cached._replace(entry_bounds=entry_bounds)
-            kernel = cast("TakesBounds", kernel).without_mask()
+            kernel = cast("TakesBounds", kernel).without_mask(gets_diagonals=entry_bounds.are_diagonals)
             attention = Attention(Full(), self.score, attention.bias)
         step = WholeStep.of(kernel, keys, self.outputs, hidden_queries(checked))
         return cached.with_single_step(step, attention)
@@ -181,7 +181,7 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
     attention = cached.attention
     bounds = None
     if cached.entry_bounds is not None:
-        bands = entry_bands(request)
+        bands = bounded_mask(request)
         assert bands is not None
         attention = Attention(bands, attention.score, attention.bias)
         bounds = cached.entry_bounds.of(bands)
@@ -209,8 +209,10 @@ def _next_step(entries: dict[Hashable, _Entry], description: CallDescription, st
     if loop is None:
         return None
     request = description.request
-    bands = None if loop.value.checked.call.gpu is None else entry_bands(request)
-    key_of_any_bands = None if bands is None else (_BANDS, bands.has_only_diagonals, step_key._replace(mask=None))
+    bands = None if loop.value.checked.call.gpu is None else bounded_mask(request)
+    key_of_any_bands = None
+    if bands is not None:
+        key_of_any_bands = _BANDS, bands.by_batch, are_diagonals(bands), step_key._replace(mask=None)
     shared = entries.get(key_of_any_bands)
     if shared is not None:
         return shared.value

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from ...engine.cuda.self_test import ProbeSpec, require_self_test
 from ...kernels.base import KeyBlock
 from ...kernels.cuda import recording
-from ...kernels.cuda.bounds import BOUND_SLOTS, Bounds, bounded_layers, has_only_diagonals, layer_count, slot_shape
+from ...kernels.cuda.bounds import BOUND_SLOTS, Bounds, bounded_layers, layer_count, slot_shape
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.mask_filler import MaskScratch
@@ -108,12 +108,12 @@ class DeviceWhole:
             reals += 3 * state_size
         self.size_bytes = reals * itemsize + BOUND_SLOTS * bounds_bytes + tile_bytes + 5 * DEVICE_ALIGNMENT
 
-    def without_mask(self) -> DeviceWhole:
-        """Return a kernel that reads the input "bounds" instead of its mask, which must be ``EntryBands``."""
+    def without_mask(self, *, gets_diagonals: bool) -> DeviceWhole:
+        """Return a kernel that reads the input "bounds" instead of its mask, which must have one layer."""
         kernel = copy.copy(self)
         kernel.attention = replace(self.attention, mask=Full())
         kernel._bounded_layers = 0
-        kernel._gets_diagonals = has_only_diagonals(self.attention.mask)
+        kernel._gets_diagonals = gets_diagonals
         return kernel
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
