@@ -73,6 +73,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--nvrtc", metavar="12.4", help="tests/toolchain fails unless this compiler and CuPy are installed"
     )
     parser.addoption("--journal", metavar="FILE", help="record outcomes there, and leave out tests that have passed")
+    parser.addoption("--short-calls", action="store_true", help="treat every test as marked short_calls")
     parser.addoption("--native", action="store_true", help="compile for this processor's model, not for plain AVX2")
 
 
@@ -169,6 +170,17 @@ def _without_cached_calls():
     call_cache = sys.modules.get("cqsa_arrays.calls.cached.call_cache")
     if call_cache is not None:
         call_cache._CALLS.clear()
+
+
+@pytest.fixture(autouse=True)
+def _files_reach_the_executor(request):
+    """Tests use tiny files in place of large ones. So only those marked ``short_calls`` take that route."""
+    if request.node.get_closest_marker("short_calls") or request.config.getoption("--short-calls"):
+        yield
+        return
+    with pytest.MonkeyPatch.context() as patch:  # not the fixture, which a test may undo
+        patch.setattr("cqsa_arrays.calls.run.open_short_call", lambda *_: None)
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -118,10 +118,15 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     return Pass(request, inputs, rows, attention, outputs, began)
 
 
+def may_have_swapped_axes(heads: int, tokens: int) -> bool:
+    """Whether q has so many heads that they are more likely its tokens."""
+    return heads >= MANY_HEADS and heads > 8 * tokens
+
+
 def _note_swapped_axes(request: Request, inputs: Inputs) -> None:
     """Log a remark if the heads of ``q`` may be its tokens. Such shapes are valid, so no check can refuse them."""
     _, heads, tokens, _ = inputs.q.shape
-    if heads < MANY_HEADS or heads <= 8 * tokens:
+    if not may_have_swapped_axes(heads, tokens):
         return
     order = order_advice(request, inputs)
     advice = query_order_advice(request, inputs) if order is None else order.spelled(_in_words)

@@ -113,6 +113,8 @@ class Plan:
     reason_quotes_times: bool = field(default=False, compare=False)
     # How the environment limits the threads, if it does.
     thread_reason: str = ""
+    # How a call on files runs without the executor, if it does.
+    route: str = ""
 
     @property
     def read_methods(self) -> dict[str, ReadMethod]:
@@ -325,6 +327,8 @@ class Plan:
             values["skipping_disk_bytes"] = self.skipping_disk_bytes
         if self.thread_reason:
             values["thread_reason"] = self.thread_reason
+        if self.route:
+            values["route"] = self.route
         if self.window_obstacle:
             values["window_obstacle"] = self.window_obstacle
         if self.commit_bytes:
@@ -357,6 +361,8 @@ class Plan:
             lines.append(f"  device       the CPU: {self.device_reason}")
         if self.thread_reason:
             lines.append(f"  threads      {self.thread_reason}")
+        if self.route:
+            lines.append(f"  route        {self.route}")
         lines.append(f"  reduction    {problem.reduction}")
         lines.append(self._shapes_line())
         types = f"{problem.rows.dtype} -> {problem.compute_dtype}"

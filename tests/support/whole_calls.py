@@ -20,7 +20,7 @@ def as_whole():
 
 
 def by_executor():
-    skipped = "plan_whole", "describe_call", "describe_member"
+    skipped = "plan_whole", "describe_call", "describe_member", "open_short_call"
     return mock.patch.multiple(run, **dict.fromkeys(skipped, lambda *_: None))
 
 

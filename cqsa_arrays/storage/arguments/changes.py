@@ -25,6 +25,7 @@ from ..lookup.file_state import (
     note_new_metadata,
     state_at,
     state_of_open_file,
+    status_of_open_file,
     with_part_samples,
 )
 from ..parts.sources import MAX_OPEN, PartsInput
@@ -47,10 +48,14 @@ class _Check(NamedTuple):
 
 
 class ChangeWatch:
-    """Remembers the state of input files. ``stack`` closes what it holds open."""
+    """Remembers the state of input files. ``stack`` closes what it holds open.
 
-    def __init__(self, stack: ExitStack) -> None:
+    Unless it ``takes_samples``, it sees only sizes and times, and nothing of a file that is open for writing.
+    """
+
+    def __init__(self, stack: ExitStack, *, takes_samples: bool = True) -> None:
         self._stack = stack
+        self._takes_samples = takes_samples
         self._descriptors: dict[str, int] = {}
         self._samples: dict[str, str] = {}
         self._watched_parts: dict[int, object] = {}
@@ -70,7 +75,8 @@ class ChangeWatch:
                 if isinstance(source, PartsInput):
                     self._watch_parts(name, source)
                 elif _may_be_open_for_writing(source):
-                    self._watch_samples(name, str(path or "its file"), source, samples)
+                    if self._takes_samples:
+                        self._watch_samples(name, str(path or "its file"), source, samples)
                 elif isinstance(path, str) and os.path.basename(path) in ZARR_METADATA:  # its chunks are in that folder
                     self._watch_name(name, os.path.dirname(path))
                 elif isinstance(path, str):
@@ -100,7 +106,7 @@ class ChangeWatch:
                 change = state_now().change_since(before)
             except OSError:  # it was removed
                 return False
-            if change is Change.METADATA and not before.is_fully_sampled:
+            if change is Change.METADATA and self._takes_samples and not before.is_fully_sampled:
                 note_new_metadata(path)
             return change < Change.POSSIBLE
 
@@ -112,8 +118,11 @@ class ChangeWatch:
             self._descriptors[path] = host.open_file(path, os.O_RDONLY)
             self._stack.callback(os.close, self._descriptors[path])
         descriptor = self._descriptors[path]
-        elements = own_bytes(source)
-        self._watch_state(name, path, f"{path}: {elements}", partial(state_of_open_file, descriptor, elements))
+        if self._takes_samples:
+            elements = own_bytes(source)
+            self._watch_state(name, path, f"{path}: {elements}", partial(state_of_open_file, descriptor, elements))
+        else:
+            self._watch_state(name, path, path, partial(status_of_open_file, descriptor))
         status = os.fstat(descriptor)
         when_opened = source.identity["size"], source.identity["mtime_ns"]
         if when_opened != (status.st_size, status.st_mtime_ns) or not os.path.samestat(status, os.stat(path)):

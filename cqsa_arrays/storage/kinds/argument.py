@@ -58,6 +58,7 @@ Positions = Mapping[str, np.ndarray]
 _STORING_LIBRARIES = frozenset(
     ("h5netcdf", "h5py", "netCDF4", "numpy", "pandas", "scipy", "tables", "tensorstore", "zarr")
 )
+_NUMPY_TYPES = np.ndarray, np.memmap
 
 
 class FileOptions(Protocol):
@@ -257,6 +258,11 @@ class Argument:
         return is_on_gpu(self.given)
 
     @property
+    def may_be_in_file(self) -> bool:
+        """Whether ``plain_tokens`` may find it in a file."""
+        return type(self.given) in _NUMPY_TYPES and base_memmap(self.given) is not None
+
+    @property
     def place(self) -> FileRegion | None:
         """Where its elements lie, if that is in a file. No output may overwrite them."""
         return place_of_map(self.given) if self.is_of_numpy else None
@@ -338,6 +344,15 @@ class Argument:
         (1, 2, 100, 64)
         """
         return self._open_tokens(self.layout or layout)
+
+    def plain_tokens(self, layout: str | None, options: FileOptions) -> TokenSource | None:
+        """Open its tokens if they are in memory or lie uncompressed in one file, and mean no more than their numbers.
+
+        Otherwise return None, at little cost. Raises as ``opened`` and ``tokens`` do.
+        """
+        if type(self.given) in _NUMPY_TYPES:
+            return memory_source(np.asarray(self.given), self.role, layout)
+        return self.tokens(layout) if self.is_plain else None
 
     def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         array, role = self.given, self.role

@@ -34,8 +34,8 @@ from ..sources.box_source import BoxSource, decoded_boxes
 from ..sources.converted import decoded
 from ..sources.flags import refuse_flags
 from ..sources.source import TokenSource
-from ..sources.stored_array import place_of, refuse_reversed_array
-from .argument import InLibraryFile, has_integers, not_in_a_file
+from ..sources.stored_array import StoredArray, place_of, refuse_reversed_array
+from .argument import FileOptions, InLibraryFile, has_integers, not_in_a_file
 from .regions import FileBytes, FileRegion, places_of_stored
 
 
@@ -180,7 +180,20 @@ class Hdf5Dataset(Hdf5View):
             refuse_flags(virtual.stored, self.role)
             virtual.check_axes(self.role)
             return virtual.source()
+        return self._tokens_of(h5.stored.inspect(self.given, self.role, layout))
+
+    @property
+    def may_be_in_file(self) -> bool:
+        return True
+
+    def plain_tokens(self, layout: str | None, options: FileOptions) -> TokenSource | None:
+        self.check_open()
+        if h5.stored.has_scales(self.given):  # before ``inspect``, which may warn of them
+            return None
         stored = h5.stored.inspect(self.given, self.role, layout)
+        return self._tokens_of(stored) if stored.is_plain else None
+
+    def _tokens_of(self, stored: StoredArray) -> TokenSource:
         refuse_flags(stored, self.role)
         DiskArray(stored).check_has_tokens(self.role)
         refuse_reversed_array(stored, self.role)

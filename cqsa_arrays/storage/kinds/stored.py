@@ -23,14 +23,14 @@ from ..coordinates.stored_labels import StoredLabels
 from ..flat.array import FlatArray
 from ..libraries.sliced import LazyArray
 from ..libraries.wrappers import unit_of
-from ..lookup.inspection import Locking, array_names, opened, opened_dataset
+from ..lookup.inspection import Locking, array_names, inspect_array, opened, opened_dataset
 from ..metadata.dataset_storage import is_virtual
 from ..metadata.encoding import UnappliedType
 from ..metadata.layout_attribute import refuse_doubtful_layout
 from ..opening.disk_array import DiskArray
 from ..opening.named import dataset as named_dataset
 from ..opening.named import refuse_parts
-from ..opening.references import parse_reference, resolve_reference
+from ..opening.references import only_name, parse_reference, resolve_reference
 from ..parts.patterns import is_pattern
 from ..sources.box_source import BoxSource
 from ..sources.flags import refuse_boolean_parts, refuse_flags
@@ -108,6 +108,13 @@ class OpenedArray(Argument):
     def is_computed(self) -> bool:
         return False
 
+    @property
+    def may_be_in_file(self) -> bool:
+        return True
+
+    def plain_tokens(self, layout: str | None, options: FileOptions) -> TokenSource | None:
+        return self.tokens(layout) if self.stored.is_plain else None
+
     def _open_tokens(self, layout: str | Layout | None) -> TokenSource:
         array, role = self._array, self.role
         element_dtype(array.dtype, role)
@@ -159,6 +166,24 @@ class Name(Argument):
             reference, layout=layout, argument=self.role, locking=options.locking, follow_links=options.follow_links
         )
         return OpenedArray(array, self.role)
+
+    @property
+    def may_be_in_file(self) -> bool:
+        return True
+
+    def plain_tokens(self, layout: str | None, options: FileOptions) -> TokenSource | None:
+        reference = os.fspath(self.given)
+        if not isinstance(reference, str):
+            return None
+        path, name, transposed = parse_reference(reference, options.locking)
+        if transposed or not os.path.isfile(path):  # a pattern or a Zarr store
+            return None
+        stored = inspect_array(
+            path, only_name(path, self.role, options.locking) if name is None else name, layout=layout,
+            locking=options.locking, argument=self.role, follow_links=options.follow_links, finds_sources=False,
+        )  # fmt: skip
+        # It has the layout already.
+        return OpenedArray(DiskArray(stored, options.locking), self.role).plain_tokens(None, options)
 
     @property
     def units(self) -> list[Any]:

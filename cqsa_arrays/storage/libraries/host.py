@@ -14,7 +14,7 @@ from ...system.arithmetic import round_up
 from ...system.caches import lazy_attribute
 from ...system.disks import absolute_path
 from ...system.maps import advise
-from ..base.dtypes import SLICE_BYTES, block_rows, check_widening, copy_elements
+from ..base.dtypes import SLICE_BYTES, block_rows, check_widening, copy_elements, dtype_name
 from ..base.layout import Layout
 from ..base.overlap import share_elements
 from ..base.strides import compact_slices
@@ -102,12 +102,16 @@ class MappedInput(Source):
     def __init__(self, array: np.ndarray, label: str, owner: np.memmap) -> None:
         self.array = array
         self.dtype = array.dtype
-        self._pages = MappedPages(owner)
+        self._owner = owner
         self.is_shared: bool = owner.mode != "c"
         kept = "" if self.is_shared else ", copy-on-write: its pages stay in memory"
         self.description = f"{label}, memory map, copied block by block{kept}"
         self.identity = _map_identity(array, owner)
         self.is_writable = owner.mode in ("r+", "w+")
+
+    @lazy_attribute
+    def _pages(self) -> MappedPages:
+        return MappedPages(self._owner)
 
     def overlaps(self, array: np.ndarray) -> bool:
         return isinstance(array, np.ndarray) and share_elements(self.array, array)
@@ -137,6 +141,7 @@ class MemmapSource(MappedInput, TokenSource):
         self.layout = layout
         self.shape = layout.logical_shape(array.shape)
         self.array = layout.logical(array)
+        self._given = array
         self._label = label
         _, head_stride, token_stride, _ = map(abs, self.array.strides)
         heads_together = self.shape[1] if head_stride < token_stride else 1
@@ -163,6 +168,31 @@ class MemmapSource(MappedInput, TokenSource):
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self._prefetch(self.array[batch.slice, heads.slice, tokens.slice])
+
+    def suits_kernels(self, compute_dtype: np.dtype) -> bool:
+        """Whether a kernel for ``compute_dtype`` can read the map as it is."""
+        array = self.array
+        return self.dtype == compute_dtype and array.strides[3] == array.itemsize and array.flags.aligned
+
+    def unmarked_array(self, tokens: int) -> np.ndarray:
+        """Return the first ``tokens`` in its layout, as a view that counts as memory. It must suit the kernels."""
+        key = (slice(None),) * self.layout.name.index("n") + (slice(tokens),)
+        return np.asarray(self._given[key].data)
+
+    def resident_bytes(self, tokens: Range) -> int:
+        """Return the most bytes of the map that are in memory once these ``tokens`` are read in place."""
+        batch, heads, _, _ = self.shape
+        runs = batch * heads
+        run_bytes = len(tokens) * self._row_bytes
+        batch_stride, head_stride, _, _ = map(abs, self.array.strides)
+        span_bytes = (batch - 1) * batch_stride + (heads - 1) * head_stride + run_bytes
+        map_bytes = self._owner.nbytes + 2 * mmap.ALLOCATIONGRANULARITY
+        return min(runs * (run_bytes + 2 * WINDOW_BYTES), span_bytes + 2 * WINDOW_BYTES, map_bytes)
+
+    def release(self, tokens: Range) -> None:
+        """Unmap the pages of these ``tokens``, unless they may hold changes that are stored nowhere else."""
+        if self.is_shared:
+            self._pages.release(self.array[:, :, tokens.slice])
 
 
 class MappedPages:
@@ -226,7 +256,7 @@ def is_mapped(array: np.ndarray) -> bool:
 
 
 def _map_identity(array: np.ndarray, owner: np.memmap) -> dict[str, object]:
-    identity: dict[str, object] = {"shape": list(array.shape), "dtype": array.dtype.name}
+    identity: dict[str, object] = {"shape": list(array.shape), "dtype": dtype_name(array.dtype)}
     if owner.filename is None:
         return identity
     try:

@@ -56,12 +56,17 @@ class FileState(NamedTuple):
         return Change.NONE if (self.inode, self.ctime_ns) == (before.inode, before.ctime_ns) else Change.METADATA
 
 
+def status_of_open_file(descriptor: int) -> FileState:
+    """Return the state of a file without samples. Raises OSError."""
+    status = os.fstat(descriptor)
+    return FileState(status.st_size, status.st_ino, status.st_ctime_ns, status.st_mtime_ns)
+
+
 def state_of_open_file(descriptor: int, elements: Range | None) -> FileState:
     """Return the state of a file that has an input in the bytes ``elements``, if in one piece. Raises OSError."""
-    status = os.fstat(descriptor)
-    state = FileState(status.st_size, status.st_ino, status.st_ctime_ns, status.st_mtime_ns)
+    state = status_of_open_file(descriptor)
     with suppress(OSError):  # as under a lock of Windows
-        return state._replace(samples=sample_bytes(descriptor, elements, status.st_size))
+        return state._replace(samples=sample_bytes(descriptor, elements, state.size))
     return state
 
 

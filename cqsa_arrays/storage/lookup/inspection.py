@@ -48,11 +48,13 @@ def inspect_array(
     is_part: bool = False,
     visited: Sequence[str] = (),
     prefix: str = "",
+    finds_sources: bool = True,
 ) -> StoredArray:
     """Return the properties of the array ``name`` of the file ``path``. Raises ArgumentError or StorageError.
 
     ``undecoded`` ignores scales, offsets and fill values. A part may be empty. ``visited`` are the files that have led
-    to ``path``, and ``prefix`` is their further folder of sources.
+    to ``path``, and ``prefix`` is their further folder of sources. A virtual dataset can be read only if it
+    ``finds_sources``, which takes long.
     """
     earlier = len(visited)
     visited = list(visited)
@@ -78,9 +80,10 @@ def inspect_array(
                     stored = describe()
                 else:
                     stored = remembered(path, repr((name, argument, layout, undecoded)), describe)
-                stored = with_sources(
-                    stored, target, argument, locking, follow_links=follow_links, visited=visited, prefix=prefix
-                )
+                if finds_sources:
+                    stored = with_sources(
+                        stored, target, argument, locking, follow_links=follow_links, visited=visited, prefix=prefix
+                    )
     if is_part and len(stored.shape) > MAX_FILE_RANK:
         raise file_rank_error(len(stored.shape), argument)
     return replace(stored, linked_from=tuple(visited[earlier:])) if visited[earlier:] else stored

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import MISSING, dataclass, field, fields, replace
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
 from ...system.pickles import defaults_for_new_fields, without_stored_bytes
 from ...system.wording import Phrase
+from ..base.dtypes import dtype_name
 from ..base.layout import Layout, Shape4
 from ..base.placement import Virtual
 from ..base.rows import Rows
@@ -161,6 +163,12 @@ class StoredArray:
     @property
     def has_parts(self) -> bool:
         return self.kind in (JOINED, VIRTUAL)
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether its elements lie uncompressed in one file, and mean what they would in an array of NumPy."""
+        is_in_one_file = self.offset is not None or self.kind in HDF5_KINDS
+        return is_in_one_file and not self.filters and _meanings_of(self) == _NO_MEANINGS
 
     @property
     def is_joined_along_keys(self) -> bool:
@@ -383,7 +391,7 @@ class StoredArray:
             "dataset": self.name,
             "offset": self.offset,
             "shape": list(self.shape),
-            "dtype": self.dtype.name,
+            "dtype": dtype_name(self.dtype),
             "linked_from": list(self.linked_from),
         }
         if self.transposed:
@@ -397,6 +405,13 @@ class StoredArray:
         if not self.on_disk:
             return {"opened_as": self.path, **facts}
         return {"path": self.path, "size": self.file_size, "mtime_ns": self.file_mtime_ns, **facts}
+
+
+# Any other optional field, also a new one, says that an array is not plain.
+_PLAIN_FIELDS = "opaque", "linked_from", "file_inode", "call_hash"
+_MEANINGS = [each for each in fields(StoredArray) if each.default is not MISSING and each.name not in _PLAIN_FIELDS]
+_meanings_of = attrgetter(*(each.name for each in _MEANINGS))
+_NO_MEANINGS = tuple(each.default for each in _MEANINGS)
 
 
 class GridAxes(NamedTuple):

@@ -101,6 +101,7 @@ def test_the_advice_of_an_error_works(tmp_path):
     assert reached.keys() == {"nhd", "bnhd", "swapaxes", "open", "open and swapaxes"}
 
 
+@pytest.mark.short_calls
 def test_the_advice_of_the_remark_works(tmp_path, caplog):
     reached = Counter()
     for arrays, given in cases(tmp_path, [1024, 1056]):
