@@ -171,6 +171,33 @@ def test_keys_that_the_kernel_reads_give_the_same_bits(streamed, tmp_path, rows,
     assert set(streamed(cqsa.log_sum_exp, q, k)) == {True}
 
 
+@pytest.mark.parametrize(
+    ("rows", "keywords", "spec", "is_streamed"),
+    [
+        (1, {}, {"tokens": 70_001}, True),
+        (3, {"score": cqsa.gaussian(2.0)}, {"batch": 2, "heads": 2, "dtype": "float32"}, True),
+        (7, {"mask": cqsa.causal(TOKENS - 7)}, {}, True),
+        (7, {"score": cqsa.gaussian(2.0)}, {}, False),  # the screen needs the keys again
+    ],
+)
+def test_top_k_reads_keys_itself_with_the_same_bits(tmp_path, monkeypatch, rows, keywords, spec, is_streamed) -> None:
+    from cqsa_arrays.operations.top_k.cpu import HostTopK
+
+    def recorded(*arguments, accumulate=HostTopK.accumulate_stored):
+        outcomes.append(accumulate(*arguments))
+        return outcomes[-1]
+
+    outcomes = []
+    monkeypatch.setattr(HostTopK, "accumulate_stored", recorded)
+    q, k, _ = stored(tmp_path, head_dim=16, **spec)
+    q = q[..., :rows, :]
+    options = cqsa.Options(cover="rectangular", threads=3)
+    results = cqsa.top_k(q, k, 9, device="cpu", options=options, **keywords)
+    assert set(outcomes) == {is_streamed}
+    for result, expected in zip(results, cqsa.top_k(q, k[...], 9, device="cpu", **keywords), strict=True):
+        np.testing.assert_array_equal(result, expected)
+
+
 def test_a_step_that_the_kernel_cannot_read_is_added_once(streamed, monkeypatch) -> None:
     """As after a signalling NaN, which the conversion with F16C flags."""
     from cqsa_arrays.kernels.cpu.reader import KeyStream

@@ -131,7 +131,7 @@ class DiagonalKernel:
         row_flops = self._window_keys * (2 * (head_dim + value_dim) + EXP_FLOPS)
         item_rows = self._item_rows(tiling, rows, ceil_div(threads, batches * heads), row_flops)
         call = DiagonalCall.layout.pack(
-            item_rows, 0, 0, *inputs.fields, *state_fields(*targets), 0.0, *NO_STREAM, *self._mask_fields,
+            item_rows, 0, 0, *inputs.fields, *NO_STREAM, *state_fields(*targets), 0.0, *self._mask_fields,
             bytes_address(key_records), len(key_flags), bytes_address(query_records), len(query_flags),
             *_id_fields(segments.queries), *_id_fields(segments.keys), *tiling, *self._score_fields,
         )  # fmt: skip

@@ -124,7 +124,7 @@ class PreparedLaunch:
         acc, m, normalizer = targets
         empty_acc = self._empty_value if normalizer is None else 0.0
         call = AttentionCall.layout.pack(
-            item_rows, panels, keys, *fields, *state_fields(acc, m, normalizer), empty_acc, *NO_STREAM
+            item_rows, panels, keys, *fields, *NO_STREAM, *state_fields(acc, m, normalizer), empty_acc
         )
         layer_bytes = LAYER_BYTES * layer_count
         run_items(self._function, call, count, self._threads, key_flops * keys, layer_bytes, scratch_bytes, in_parts)
@@ -165,10 +165,10 @@ def compute(
     items = items_of(inputs, threads, max_panels, segments, is_streamed=bool(stream))
     layer_bytes = LAYER_BYTES * inputs.layer_count
     empty_acc = empty_value if normalizer is None else 0.0
+    stream_fields = stream.fields(layer_bytes, items.number) if stream else NO_STREAM
     call = AttentionCall.layout.pack(
-        items.rows, items.panels, keys, *inputs.fields, *state_fields(acc, m, normalizer), empty_acc,
-        *(stream.fields(layer_bytes, items.number) if stream else NO_STREAM),
-    )  # fmt: skip
+        items.rows, items.panels, keys, *inputs.fields, *stream_fields, *state_fields(acc, m, normalizer), empty_acc
+    )
     progress = None if done is None else ItemProgress(done, inputs, items.rows)
     function = load_item_code(inputs.dtype, inputs.by_rows, inputs.variant.is_biased)
     flops = items.key_flops * keys

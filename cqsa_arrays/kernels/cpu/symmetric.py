@@ -114,7 +114,7 @@ class SymmetricKernel:
         unit = 0.5 ** terms.bit_length() if value_dim else 1
         # The first three fields are ``item_rows``, ``max_panels`` and ``segment_keys``.
         call = SymmetricCall.layout.pack(
-            WRITTEN_ROWS, 0, tokens, *inputs.fields, *state_fields(state.acc, state.m, state.l), 0.0, *NO_STREAM,
+            WRITTEN_ROWS, 0, tokens, *inputs.fields, *NO_STREAM, *state_fields(state.acc, state.m, state.l), 0.0,
             self._totals.ctypes.data, self._totals.strides[0], first_tile, items, self._mirrors, unit,
             passed.ctypes.data,
         )  # fmt: skip

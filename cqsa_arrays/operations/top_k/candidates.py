@@ -12,7 +12,7 @@ import numpy as np
 from llvmlite import ir
 
 from ...kernels.cpu.codegen.emitter import Emitter
-from ...kernels.cpu.codegen.records import Item, KernelCall, Panel, Strided
+from ...kernels.cpu.codegen.records import Item, Panel, StreamingCall, Strided
 from ...system.ir_builder import I64, POINTER, Field, Value, subroutine
 from .sizes import ROW_BYTES
 
@@ -124,7 +124,7 @@ def merge_into(e: Emitter, scores: Value, indices: Value, count: Value, entries:
         new.value -= (~takes_old).astype(I64)
 
 
-class SearchCall(KernelCall):
+class SearchCall(StreamingCall):
     """A call that updates the state ``scores`` and ``indices``."""
 
     scores = Field(Strided)

@@ -36,6 +36,7 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
     Candidates then hold only upper bounds, until ``_score`` replaces them at the end.
     """
     item = item_of(e, call, work.item)
+    item.workspace = work.workspace
     # The scratch holds a block of scores, the panels, the candidates of each row, and the centre of the screen.
     panel_bytes = (call.head_dim * e.itemsize + ROW_BYTES) * e.tile.rows
     panels = e.at(work.scratch, BLOCK_KEYS)

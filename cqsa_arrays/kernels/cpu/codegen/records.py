@@ -91,7 +91,13 @@ class KernelCall(Record):
     booleans = Field(Strided)
 
 
-class AttentionCall(KernelCall):
+class StreamingCall(KernelCall):
+    """A call whose work items may read their keys and values themselves. Each ``Item`` needs its ``workspace``."""
+
+    stream = Field(Stream)
+
+
+class AttentionCall(StreamingCall):
     """A call that updates a state. Without ``normalizer``, it writes the output to ``acc`` and any lse to ``m``.
 
     The states of segments follow each other along the batch axis.
@@ -99,7 +105,6 @@ class AttentionCall(KernelCall):
 
     acc, m, normalizer = Field(Strided), Field(Strided), Field(Strided)
     empty_value = Field(F64)  # what a row that saw no key gets in ``acc``; it must be 0 for a state
-    stream = Field(Stream)
 
 
 class JoinCall(Record):
@@ -252,7 +257,7 @@ def key_blocks(
 ) -> Iterator[tuple[Value, Value, Value, Value]]:
     """Emit a loop over the key blocks in an item's segment, and yield (first token, tokens, keys, values).
 
-    It also sets the strides of ``block``. Keys in memory are yielded at once. Attention may instead have a stream,
+    It also sets the strides of ``block``. Keys in memory are yielded at once. A call may instead have a stream,
     which reads its only key block from a file and yields it in pieces.
     """
     # ``segment_start`` counts from the first key of the current key block.
@@ -269,7 +274,7 @@ def key_blocks(
             arrays = key_block.keys, key_block.values
             block.keys, block.values = (array.row(item.batch, head, position.value) for array in arrays)
             block.tokens = stop - position.value
-            if isinstance(call, AttentionCall):
+            if isinstance(call, StreamingCall):
                 with e.when(call.stream.piece_keys > 0):  # 0 means that there is no stream
                     _read_piece(e, call, item, block, position.value)
             first_token = key_block.start + position.value
@@ -278,7 +283,7 @@ def key_blocks(
             position.value += tokens
 
 
-def _read_piece(e: Builder, call: AttentionCall, item: Item, block: CacheBlock, first: Value) -> None:
+def _read_piece(e: Builder, call: StreamingCall, item: Item, block: CacheBlock, first: Value) -> None:
     """Emit code that reads the next piece of a stream into the workspace, and points ``block`` to it.
 
     A piece ends between two cache blocks, so streaming changes no sum.
