@@ -12,6 +12,7 @@ from dataclasses import astuple, dataclass
 from operator import add
 
 from ..planner import Group, Plan
+from ..planner.kernel import PartCutShort
 from ..scoring.ranges import Range
 from ..storage.libraries.key_vectors import along_keys
 from ..storage.reading.contiguous import mapped
@@ -23,7 +24,7 @@ from .ahead import ReadAhead
 from .allocation import allocate
 from .checkpoint import Checkpoint
 from .nan_keys import NanKeys, checks_keys
-from .pace import Pace, parts
+from .pace import Pace, Parts
 from .progress import Progress
 from .results import OutputResults
 from .schedule import Schedule, Work
@@ -78,7 +79,8 @@ def run(
         pace = Pace(plan)
         current_group = None
         # ``ahead`` yields each step with the one after it. ``pace`` cuts the step into parts of a fraction of a second.
-        for work, upcoming in parts(ahead, pace.rows):
+        parts = Parts(ahead, pace.rows)
+        for work, upcoming in parts:
             checkpoint.reached(work.position, resident)  # a job may commit here, or raise to stop
             if work.group != current_group:
                 current_group = work.group
@@ -88,9 +90,14 @@ def run(
                 with span("load blocks"):
                     part = resident.load(work, _PairCounter(plan, work, pace, progress))
                 ahead.request()  # after load(), which decides what this step evicts
-                pace.submitted(work.pairs(plan.problem.attention))
-                with span("compute"):
-                    resident.accumulate(work, part, upcoming)
+                pairs = work.pairs(plan.problem.attention)
+                pace.submitted(pairs)
+                try:
+                    with span("compute"):
+                        resident.accumulate(work, part, upcoming)
+                except PartCutShort as cut:
+                    work = parts.cut(cut.rows)
+                    pace.withdrawn(pairs - work.pairs(plan.problem.attention))
                 with span("wait for the device"):
                     while pace.queue_is_full and resident.catch_up():
                         pass

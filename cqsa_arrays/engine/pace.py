@@ -102,6 +102,12 @@ class Pace:
             self._pending_pairs -= pairs
             self._done_pairs += pairs
 
+    def withdrawn(self, pairs: int) -> None:
+        """Record that ``pairs`` of the submitted pairs are left for a later part."""
+        with self._lock:
+            self._count_time()
+            self._pending_pairs -= pairs
+
     def _count_time(self) -> None:
         now = self._clock()
         if self._pending_pairs:
@@ -173,16 +179,25 @@ def _max_rows_with_bounds(plan: Plan) -> int | None:
     return spare_bytes // (tables * 2 * 8)  # two int64 for each row
 
 
-def parts(
-    works: Iterable[tuple[Work, Work | None]], rows_of: Callable[[Work], int]
-) -> Iterator[tuple[Work, Work | None]]:
-    """Split each work item lazily into parts. The last part comes with the item that follows, the others with None."""
-    for work, upcoming in works:
-        if work.step is None:
-            yield work, upcoming
-            continue
-        part, rest = work.cut(rows_of(work))
-        while rest is not None:
-            yield part, None
-            part, rest = rest.cut(rows_of(rest))
-        yield part, upcoming
+class Parts:
+    """Splits each work item lazily into parts. The last part comes with the item that follows, the others with None."""
+
+    def __init__(self, works: Iterable[tuple[Work, Work | None]], rows_of: Callable[[Work], int]) -> None:
+        self._works = works
+        self._rows_of = rows_of
+
+    def __iter__(self) -> Iterator[tuple[Work, Work | None]]:
+        for work, upcoming in self._works:
+            if work.step is None:
+                yield work, upcoming
+                continue
+            self._rest: Work | None = work
+            while self._rest is not None:
+                self._uncut = self._rest
+                part = self.cut(self._rows_of(self._uncut))
+                yield part, upcoming if self._rest is None else None
+
+    def cut(self, rows: int) -> Work:
+        """Return the current part with this many ``rows``. The next one begins after them."""
+        part, self._rest = self._uncut.cut(rows)
+        return part

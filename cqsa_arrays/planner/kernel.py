@@ -87,6 +87,17 @@ class Part:
         self.done(rows, len(self.group.batch) * len(self.group.query_heads))
 
 
+class PartCutShort(Exception):
+    """A kernel on the CPU has finished and reported only the first ``rows`` of a part, which took too long.
+
+    It will overwrite the states of the others when they come again.
+    """
+
+    def __init__(self, rows: int) -> None:
+        super().__init__(rows)
+        self.rows = rows
+
+
 class HostKernel(Protocol):
     """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.QueuedKernel``.
 

@@ -29,7 +29,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.resumable.share import resumed
 from cqsa_arrays.cover import CqsCover, RectangularCover
-from cqsa_arrays.engine.pace import parts
+from cqsa_arrays.engine.pace import Parts
 from cqsa_arrays.engine.schedule import BEGIN, Position, Schedule
 from cqsa_arrays.planner.assignment import LaneTasks
 from cqsa_arrays.planner.groups import Group, Groups
@@ -59,7 +59,7 @@ def test_lanes_share_the_work_and_any_place_of_it_is_a_beginning(cover, lanes, p
 
         def cut(start=BEGIN, order=order) -> list:
             whole = ((work, None) for work in order.works(start))
-            return [work for work, _ in parts(whole, lambda work: part or len(work.rows))]
+            return [work for work, _ in Parts(whole, lambda work: part or len(work.rows))]
 
         works = cut()
         assert [work.position for work in works] == sorted(work.position for work in works)

@@ -12,7 +12,7 @@ from support.cases.planner_cases import MACHINE, plan_for, problem
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.engine.pace import Pace, parts
+from cqsa_arrays.engine.pace import Pace, Parts
 from cqsa_arrays.engine.schedule import Schedule
 from cqsa_arrays.planner import DEVICE_PART_S, HOST_PART_S, Plan, Problem
 from cqsa_arrays.planner.durability import durability
@@ -33,7 +33,7 @@ class Machine:
         found, under_way = [], []
         ahead = 4 if self.gpu else 0
         free = 0.0  # when everything under way is done
-        for work, _ in parts(((work, None) for work in order.works()), self.pace.rows):
+        for work, _ in Parts(((work, None) for work in order.works()), self.pace.rows):
             if self.now > most_s:
                 break
             pairs = work.pairs(self.plan.problem.attention)

@@ -14,6 +14,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.durable import status
 from cqsa_arrays.operations.top_k import tree
+from cqsa_arrays.operations.top_k.tree_pages import PageCache
 from cqsa_arrays.operations.top_k.tree_step import TreeStep
 from cqsa_arrays.skipping import first_pass, tree_pass
 from cqsa_arrays.skipping.search import paged_tree
@@ -36,9 +37,9 @@ def trees(monkeypatch):
     """The list gets the bytes of the cache of each tree that is made."""
     made, make = [], tree.KeyTree.__init__
 
-    def recorded(self, keys, sizes, dtype, score, threads, cache_bytes=0):
-        made.append(cache_bytes)
-        make(self, keys, sizes, dtype, score, threads, cache_bytes)
+    def recorded(self, *arguments, **keywords):
+        made.append(keywords.get("cache_bytes", 0))
+        make(self, *arguments, **keywords)
 
     monkeypatch.setattr(tree.KeyTree, "__init__", recorded)
     return made
@@ -239,8 +240,8 @@ def test_a_full_scratch_disk_costs_only_time_unless_that_is_too_much(trees, monk
 @pytest.mark.usefixtures("_any_size")
 def test_searches_share_the_pages_of_a_small_cache(monkeypatch):
     x = np.random.default_rng(0).random((24_000, 5))
-    loads, load = [], tree._Cache.load
-    monkeypatch.setattr(tree._Cache, "load", lambda self, page: loads.append(page) or load(self, page))
+    loads, load = [], PageCache.load
+    monkeypatch.setattr(PageCache, "load", lambda self, page: loads.append(page) or load(self, page))
     monkeypatch.setattr(TreeSizes, "caches", lambda self, room_bytes, threads: (1, 8))
     spill(monkeypatch, 1 << 20, 48)
     counts = []

@@ -27,6 +27,8 @@ from .sizes import ROW_BYTES
 WINDOW_BYTES = 4 << 20
 # Each window costs a pass over all candidates, so there is at most one more window for this many bytes of a key.
 BYTES_PER_WINDOW = 256
+# If sorted keys of a part pass for more rows than this, they may be ties.
+CROWDED_ROWS = 4
 
 
 def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -> None:
@@ -300,6 +302,25 @@ def _add_block(
             passing_rows |= _lane_bits(e, passed != 0) << (v * e.lanes)
         return passing_rows
 
+    def drop_lost_ties(first: Value, keys: Value) -> Value:
+        """Clear the bits of keys that only come near their floor, or tie and lose. Return a word of the rows that keep any."""
+        indices = call.key_indices.row(item.batch, item.head // call.heads_per_key, start + first)
+        passing_rows = e.value(0)
+        for v in vectors:
+            floor = e.load(rows.floor_scores, 0, v)
+            floor_index = (rows.floor_indices + v * e.lanes * 8).load(ir.VectorType(I64, e.lanes)).astype(e.integer)
+            lost = e.variable(zero)
+            with e.loop(keys) as i:
+                key = keys - 1 - i
+                index = (indices + key * 4).load(I32).astype(e.integer)
+                score = e.load(scores, first + key, v)
+                loses = (score < floor) | ((score == floor) & (floor_index < index))
+                lost.value += lost.value - e.where(loses, -1, zero)
+            passed = e.load(passing_keys, 0, v, e.words) & ~lost.value.astype(I32)
+            e.store(passed, passing_keys, 0, v)
+            passing_rows |= _lane_bits(e, passed != 0) << (v * e.lanes)
+        return passing_rows
+
     def append(row: Value, first: Value) -> tuple[Variable, Variable]:
         """Append the passing keys of a row to its candidates. Return their new number, and 1 if a bound is NaN."""
         entries = rows.candidates(row)
@@ -324,10 +345,13 @@ def _add_block(
         return size, lacks_bound
 
     with parts(e, offset, block.count) as (first, keys):
-        passing_rows = compare(first, keys) & ((1 << panel.rows) - 1)  # only rows that exist
-        with e.when(call.hidden_windows.data.is_set & (passing_rows != 0)):
+        passing_rows = e.variable(compare(first, keys) & ((1 << panel.rows) - 1))  # only rows that exist
+        if not distance:  # among sorted keys, many blocks have a low index, which lets all their ties pass
+            with e.when(call.key_indices.data.is_set & (e.intrinsic("ctpop", passing_rows.value) > CROWDED_ROWS)):
+                passing_rows.value &= drop_lost_ties(first, keys)
+        with e.when(call.hidden_windows.data.is_set & (passing_rows.value != 0)):
             drop_hidden_keys(e, call, item, panel, passing_keys, start + first, keys)
-        with _set_bits(e, passing_rows) as row:
+        with _set_bits(e, passing_rows.value) as row:
             size, lacks_bound = append(row, first)
             # Make room if the next part might not fit.
             with e.when((size.value >= call.capacity - PART_KEYS) | (lacks_bound.value != 0)):

@@ -21,21 +21,31 @@ MAX_WIDE_QUERY_BYTES = 4 << 20
 ROW_BYTES = 5 * 8
 
 
-class SearchScratch:
+class ScratchSizes:
     """One thread's memory: a block of scores, panels for ``rows`` rows, and ``capacity`` candidates for each."""
 
+    def __init__(self, itemsize: int, dim: int, keys: int, count: int, rows: int) -> None:
+        self.rows = rows
+        self.entry_bits = 64 if itemsize == 4 and keys < 1 << 31 else 128
+        self.capacity = min(2 * count, keys) + PART_KEYS + 1
+        self.query_bytes = dim * itemsize
+        self.list_bytes = (self.capacity + 1) * self.entry_bits // 8  # the candidates of a row, and its floor
+        self._scores_bytes = PANEL_ROWS * BLOCK_KEYS * itemsize
+
+    @property
+    def size_bytes(self) -> int:
+        panels_bytes = (self.rows + -self.rows % PANEL_ROWS) * (self.query_bytes + ROW_BYTES)
+        centre_bytes = self.query_bytes
+        size_bytes = self._scores_bytes + panels_bytes + self.rows * self.list_bytes + centre_bytes
+        return size_bytes + -size_bytes % ALIGNMENT
+
+
+class SearchScratch(ScratchSizes):
+    """The sizes for the plan of a ``problem``."""
+
     def __init__(self, problem: Problem, sizes: Residency, count: int) -> None:
-        itemsize = problem.compute_itemsize
-        query_bytes = problem.head_dim * itemsize
-        self.entry_bits = 64 if itemsize == 4 and problem.key_tokens < 1 << 31 else 128
-        self.capacity = min(2 * count, problem.key_tokens) + PART_KEYS + 1
-        list_bytes = (self.capacity + 1) * self.entry_bits // 8  # the candidates of a row, and its floor
-        self.rows = _item_rows(problem, sizes, query_bytes, list_bytes)
-        scores_bytes = PANEL_ROWS * BLOCK_KEYS * itemsize
-        panels_bytes = (self.rows + -self.rows % PANEL_ROWS) * (query_bytes + ROW_BYTES)
-        centre_bytes = query_bytes
-        size_bytes = scores_bytes + panels_bytes + self.rows * list_bytes + centre_bytes
-        self.size_bytes = size_bytes + -size_bytes % ALIGNMENT
+        super().__init__(problem.compute_itemsize, problem.head_dim, problem.key_tokens, count, rows=0)
+        self.rows = _item_rows(problem, sizes, self.query_bytes, self.list_bytes)
 
 
 def folded_heads(problem: Problem) -> int:
