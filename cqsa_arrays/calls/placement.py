@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from ..durable.records.call_record import unfinished_passes
 from ..engine import is_gpu_available
 from ..planner import Problem
-from ..planner.protocols import OnGpu, StateOutputs
+from ..planner.protocols import OnGpu, Scored, StateOutputs
 from ..planner.whole_plan import HasWholeKernel
 from ..scoring.masking.condition import windows_in
 from ..skipping.errors import NoSkipping
@@ -25,7 +25,7 @@ from ..system.gpu_health import cublas_obstacle, full_gpu_obstacle, has_cupy
 from ..system.gpu_scope import USE_THE_CPU
 from ..system.units import format_seconds
 from . import arguments
-from .first_pass import first_pass_of, is_large
+from .first_pass import choose_search, first_pass_of, is_large
 from .outputs.destinations import describe_result
 from .outputs.out_arrays import dtype_of, given_arrays
 from .plans import plan_for
@@ -40,6 +40,8 @@ MIN_GPU_ELEMENTS = 40_000_000
 # However short its vectors are, a pair costs a CPU at least this many operations besides its products: a comparison in
 # a search, and more for an exponential.
 PAIR_OVERHEAD_FLOPS = 16
+# Up to this dimension, a tree takes less time than the first pass of a GPU takes on the host.
+MAX_TREE_DIM = 4
 
 
 class Placement(NamedTuple):
@@ -88,10 +90,21 @@ def device_for(request: Request, first: Pass) -> Placement:
         pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
         if pairs * pair_flops < devices.MIN_GPU_FLOPS:
             return Placement("cpu", "the call is small", gpu_would_not_pay=True)
+    if _searches_tree(first):
+        return Placement("cpu", "a k-d tree of the points is faster", gpu_would_not_pay=True)
     placement = _device_by_work(first)
     if placement.device == "auto" and _only_cpu_skips(first):
         return Placement("cpu", "the host's budget is too small to skip distant keys on a GPU", gpu_would_not_pay=True)
     return placement
+
+
+def _searches_tree(first: Pass) -> bool:
+    """Whether the CPU would search a tree in few dimensions: in the executor, or else in a whole call."""
+    if not Scored.of(first.request.reduction).ranks_keys or first.inputs.k.shape[3] > MAX_TREE_DIM:
+        return False
+    search = choose_search(as_searched(first))
+    is_in_memory = not isinstance(first.request.out, str) and first.inputs.q.in_place and first.inputs.k.in_place
+    return search.tree is not None and (search.allowed is search.tree or is_in_memory)
 
 
 def _only_cpu_skips(first: Pass) -> bool:
@@ -102,9 +115,11 @@ def _only_cpu_skips(first: Pass) -> bool:
     if gpu is None or decides_for_others or not (first.request.options.skip and is_large(replace(first, gpus=(gpu,)))):
         return False
     with suppress(NoSkipping):
-        on_cpu = first_pass_of(first)
-        if isinstance(on_cpu, PointPass) and on_cpu.may_spill:
-            return not first_pass_of(replace(first, gpus=(gpu,))).has_ample_room() and on_cpu.outruns_gpu()
+        search = choose_search(first)
+        on_cpu = (search.fallback or search).first  # a tree that may give up does not outweigh a GPU
+        if on_cpu is not None and on_cpu.may_spill:
+            lacks_room = not first_pass_of(replace(first, gpus=(gpu,))).has_ample_room()
+            return lacks_room and on_cpu.converted(PointPass).outruns_gpu()
     return False
 
 

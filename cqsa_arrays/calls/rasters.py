@@ -22,7 +22,7 @@ from ..scoring.masking.tables import HIGH, LOW
 from ..scoring.scores.score import Distance
 from ..storage import ArraySink, Output, OutputFile, Sink
 from ..storage.sources.inputs import MASKS, PAIRS, Inputs
-from ..storage.sources.stacked_heads import StackedHeads, stacked_shape
+from ..storage.sources.stacked_heads import StackedHeads, stacked_shape, unstacked
 from .first_pass import is_large
 from .outputs.out_arrays import disk_targets, given_arrays
 from .request import Job, Pass
@@ -121,6 +121,12 @@ def with_stacked_heads[P: Pass](checked: P) -> P:
         if _is_along_queries(checked, name)
     }
     return replace(checked, inputs=checked.inputs.updated(**stacked))
+
+
+def with_given_heads[P: Pass](checked: P) -> P:
+    """The inverse of ``with_stacked_heads``."""
+    given = {name: unstacked(source) for name, source in checked.inputs.named.items()}
+    return replace(checked, inputs=checked.inputs.updated(**given))
 
 
 def has_stacked_plan(job: Job) -> bool:

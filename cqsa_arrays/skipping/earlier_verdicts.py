@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import cache, partial
 from itertools import product
 from typing import Any, cast
@@ -26,17 +26,17 @@ from ..scoring.scores.bias import DistanceBias
 from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
+from .accounting import Room
 from .first_pass import FirstPass
 from .inputs.reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
 from .point_pass import PointPass
 from .search.boxes import Level, Tree, boxes_of
 from .search.near_masks import near_mask
-from .search.search_settings import STORED, Settings, was_sorted_by_segments
+from .search.search_settings import Settings
 from .sort.clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .sort.earlier_order import first_order
 from .sort.sorted_copies import Copier
-from .tree_pass import TreePass
-from .verdict import TREE, WINDOW, Verdict
+from .verdict import WINDOW, Verdict
 from .window_masks import UNBOUNDED
 from .window_pass import WindowPass, blocks_of
 
@@ -48,24 +48,11 @@ MAX_NODES = 256
 BIAS_SLACK = 2**-16
 
 
-def pass_for(first: FirstPass, stored: object) -> FirstPass:
-    """Return the pass that can repeat a job's ``stored`` verdict. A record of version 1 has no entry "version"."""
-    if not isinstance(stored, dict):
-        return first
-    if stored.get("method") == TREE:
-        return TreePass.of(first) if first.may_sort and first.relevance.bits is None else first
-    if isinstance(first, TreePass):
-        first = first.with_panels
-    # A job keeps its way to compute, whatever the budget is now: its plan and its positions rest on that.
-    first = replace(first, by_segments=was_sorted_by_segments(stored), may_spill=first.may_spill and "strip" in stored)
-    if stored.get("method") == STORED and first.relevance.bits is not None:  # the search of top_k depends on the flag
-        first = replace(first, may_sort=False)  # so that it asks for no scratch space
-    if "version" in stored:
-        return first
+def pass_of_version_1(first: FirstPass) -> FirstPass:
+    """Return the pass that repeats a verdict of version 1, in place of ``first``."""
     if isinstance(first.attention.mask, Condition) or first.visibility.has_weights or first.attention.score.formula:
         return first  # version 1 could not skip here, so the job belongs to another call
-    pass_class = _FirstPoints if isinstance(first, PointPass) else _FirstWindows
-    return pass_class(**{field.name: getattr(first, field.name) for field in fields(first)})
+    return first.converted(_FirstPoints) if isinstance(first, PointPass) else first.converted(_FirstWindows)
 
 
 class _FirstWindows(WindowPass):
@@ -161,9 +148,9 @@ class _FirstPoints(PointPass):
         return replace(self, queries=self._sortability.with_shared_points.queries)._search_again(settings)
 
     @property
-    def _held_room_bytes(self) -> int:
+    def _room(self) -> Room:
         """The room that version 1 gave to sorted inputs. The job's plan may rely on the values staying in memory."""
-        return self.room_bytes * 3 // 4
+        return super()._room._replace(held_bytes=self.room_bytes * 3 // 4)
 
     @property
     def _factors(self) -> np.ndarray:

@@ -13,6 +13,10 @@ class NoSkipping(Exception):
         super().__init__(reason)
         self.remedy = remedy
 
+    def detached(self) -> NoSkipping:
+        """Return a copy without the traceback, whose frames hold inputs and sorted arrays."""
+        return type(self)(str(self), self.remedy)
+
 
 class NoRoomToSkip(NoSkipping):
     """Skipping might pay, but the budget is too small for it."""

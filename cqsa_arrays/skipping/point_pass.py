@@ -4,19 +4,20 @@ A *leaf* is a group of neighbouring queries that share one search. A *run* is a 
 needs. A query's *floor* is a lower bound on its best score. To *probe* is to find a floor by measuring the distances of
 single keys, which is tighter and slower than using their boxes.
 
-The pass chooses the ``Settings`` of a search, and leaves the rest to four classes:
+The pass chooses the ``Settings`` of a search, and leaves the rest to five classes:
 
 - ``Forecast`` predicts from samples whether the search pays.
 - ``Sortability`` says whether the points can be sorted.
 - ``Account`` decides what lies in memory and what in files, and returns that as a ``MemoryTable``.
-- ``PointSearch`` sorts and searches.
+- ``PointSort`` sorts.
+- ``PointSearch`` searches.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -24,20 +25,20 @@ from ..scoring.expressions.tree import variables_of
 from ..scoring.masking.intervals import Full
 from ..scoring.scores.score import Distance
 from ..system.caches import lazy_attribute
-from .accounting import AMPLE_RUNS, COMPARED_ID_BYTES, HELD_SHARE, MIN_PLAN_BYTES, Room
+from .accounting import AMPLE_RUNS, COMPARED_ID_BYTES, HELD_SHARE, Room
 from .errors import NoRoomToSkip, NoSkipping
-from .first_pass import GPU_SPEEDS, RESERVED_SHARE, TOO_SMALL, FirstPass
+from .first_pass import GPU_SPEEDS, TOO_SMALL, FirstPass
 from .forecast import Forecast
 from .inputs.file_arrays import FileArray
 from .inputs.reading import MIN_SLICE_BYTES
 from .point_search import PointSearch, run_keys
+from .point_sort import PointSort, room_of, sortability_of
 from .search.boxes import MAX_NODES
 from .search.head_search import PROBES
-from .search.key_runs import RUN_BYTES, TRANSPOSED_RUN_BYTES, run_count
+from .search.key_runs import run_count
 from .search.search_settings import Settings, first_leaf
 from .search.strips import halved, is_strip_size
 from .segments.token_segments import ID_BYTES
-from .sort.restoring import Outputs
 from .sortability import ONE_CALL_FOR_EACH, Sortability
 from .verdict import FIRST_VERSION_WITH_VALUES, VERSION, Verdict
 
@@ -52,40 +53,21 @@ class PointPass(FirstPass):
 
     @lazy_attribute
     def _sortability(self) -> Sortability:
-        room = Room(
-            held_bytes=self._held_room_bytes,
-            peak_bytes=int(self.room_bytes * (1 - RESERVED_SHARE)),  # the plan's share is still free
-            resources=self.resources,
-            scratch=self.scratch,
-            may_spill=self.may_spill,
-            run_bytes=TRANSPOSED_RUN_BYTES if self.keys_are_rows else RUN_BYTES,
-            spills_all=self.spills_all,
-        )
-        return Sortability(
-            queries=self.queries,
-            keys=self.keys,
-            visibility=self.visibility,
-            score=cast(Distance, self.attention.score),
-            segment_finder=self.segment_finder,
-            may_sort=self.may_sort,
-            is_top_k=self.relevance.bits is None,
-            room=room,
-            by_segments=self.by_segments,
-        )
+        return sortability_of(self, self._room)
 
     @property
-    def _held_room_bytes(self) -> int:
-        """The memory that the sorted inputs and the mask may take. The rest is left to the plan."""
-        room_bytes = min(int(self.room_bytes * HELD_SHARE), self.room_bytes - MIN_PLAN_BYTES)
-        return room_bytes if self.max_held_bytes is None else min(room_bytes, self.max_held_bytes)
+    def _room(self) -> Room:
+        return room_of(self)
 
     @property
     def _forecast(self) -> Forecast:
         return Forecast(self, self._sortability)
 
     def _search(self, settings: Settings) -> PointSearch:
-        shared = self._sortability.with_shared_points
-        return PointSearch(self, shared, settings, shared.account.table(settings))
+        return PointSearch(self, self._sortability.with_shared_points, settings)
+
+    def _sort(self, sortability: Sortability) -> PointSort:
+        return PointSort(self, sortability, self._settings(sortability, sorts=True))
 
     def check_shapes(self) -> None:
         super().check_shapes()
@@ -142,26 +124,14 @@ class PointPass(FirstPass):
             sortability = sortability.with_k_as_q
         if not sortability.can_sort:
             return sortability.account.stored_run_bytes if durable else 0
-        settings = self._settings(sortability, sorts=True)
-        return sortability.account.disk_bytes(settings, self._outputs(output_bytes), durable=durable)
+        return self._sort(sortability).disk_bytes(output_bytes, durable=durable)
 
     def scratch_bytes(self, output_bytes: Mapping[str, int]) -> int:
         shared = self._sortability.with_shared_points
         if not shared.can_sort:
             return 0
-        settings = self._settings(shared, sorts=True)
-        size_bytes = shared.account.scratch_bytes(settings, self._outputs(output_bytes), runs_per_leaf=0)
+        size_bytes = self._sort(shared).scratch_bytes(output_bytes)
         return size_bytes if size_bytes and self._will_sort else 0
-
-    def restoring_bytes(self, verdict: Verdict, output_bytes: Mapping[str, int]) -> int:
-        if verdict.order is None:
-            return 0
-        return self._outputs(output_bytes).file_bytes(verdict.order.spare_bytes, verdict.order.resources)
-
-    def _outputs(self, output_bytes: Mapping[str, int]) -> Outputs:
-        sides = {name: self.keys if self.outputs[name] else self.queries for name in output_bytes}
-        shapes = {name: side.points.shape[:3] for name, side in sides.items()}
-        return Outputs(output_bytes, shapes, self.interleaves_heads)
 
     def has_ample_room(self) -> bool:
         if not self.fits or isinstance(self._sortability.why_unsorted, NoRoomToSkip):
@@ -177,12 +147,7 @@ class PointPass(FirstPass):
 
     @property
     def least_held_bytes(self) -> int:
-        """The least memory that stays beside the plan, if the call is sure to compute in strips; else 0."""
-        shared = self._sortability.with_shared_points
-        if not self._will_sort:
-            return 0
-        table = shared.account.table(self._settings(shared, sorts=True))
-        return shared.account.least_held_bytes if table.may_spill and table.disk_bytes else 0
+        return self._sort(self._sortability.with_shared_points).least_held_bytes if self._will_sort else 0
 
     def has_room_for(self, runs: float) -> bool:
         """Whether its first search has room for this many ``runs``."""
@@ -246,10 +211,6 @@ class PointPass(FirstPass):
             fewer_bins=0 if self.keys.tables is None else self.keys.tables.fewer_bins,
         )
 
-    def _settings_of(self, stored: Mapping[str, Any]) -> Settings | None:
-        """Return the settings of a ``stored`` verdict, if they are valid."""
-        return Settings.from_record(stored)
-
     def _first_leaf(self, sortability: Sortability, *, sorts: bool) -> int:
         """Return the number of queries in a leaf with which the search begins."""
         # Smaller leaves leave fewer pairs, but take longer to search. That pays for a plan that is used many times, and
@@ -272,7 +233,7 @@ class PointPass(FirstPass):
         return probed_keys <= min_slice_keys
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
-        settings = self._settings_of(stored)
+        settings = Settings.from_record(stored)
         has_checksum = type(stored.get("checksum")) is int  # not a bool, which ``isinstance`` would accept
         strip_rows = stored.get("strip", 0)
         if settings is None or not has_checksum or not is_strip_size(strip_rows):
@@ -291,10 +252,9 @@ class PointPass(FirstPass):
         return first._search(settings).repeated_verdict(strip_rows)
 
     def leaner(self, verdict: Verdict, free_bytes: int, *, is_begun: bool) -> PointPass | None:
-        """Return a pass that holds less than ``verdict``, for which a plan has only ``free_bytes``, or None.
+        """A search in stored order must be made again: sorted if possible, and else with larger leaves.
 
-        Sorted arrays are then ``moved`` to files. A search in stored order must be made again: sorted if possible, and
-        else with larger leaves. A job that ``is_begun`` must keep its search and its strips.
+        A job that ``is_begun`` must keep its search and its strips.
         """
         lean = replace(self, spills_all=True)
         if verdict.findings is None:  # a job of version 1
@@ -314,8 +274,8 @@ class PointPass(FirstPass):
         return self if halved(verdict.strip_rows) else None
 
     def moved(self, verdict: Verdict, *, is_begun: bool) -> Verdict:
-        """Return a sorted ``verdict`` with all its arrays in files. If they are already, its strips are halved."""
-        settings = self._settings_of(verdict.to_dict())
+        """If the arrays are in files already, the strips are halved."""
+        settings = Settings.from_record(verdict.to_dict())
         assert settings is not None
         assert verdict.order is not None
         search = self._search(settings)

@@ -13,7 +13,7 @@ from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
 from cqsa_arrays.skipping import first_pass, point_pass, point_search, window_pass
-from cqsa_arrays.skipping.earlier_verdicts import pass_for
+from cqsa_arrays.skipping.earlier_verdicts import pass_of_version_1
 from cqsa_arrays.skipping.inputs.reading import Resources, Side
 from cqsa_arrays.skipping.inputs.visibility import Visibility
 from cqsa_arrays.skipping.search import boxes, head_search, near_keys, search_settings
@@ -272,7 +272,7 @@ def test_a_search_of_the_first_version_is_repeated_as_it_was_stored(mask, stored
         x *= x
         x[[5, 2000], 1] = np.nan, np.inf
     first = first_pass_of(Attention(mask, Distance("gaussian", (1.0,))), Relevance(None, 10), x, x)
-    assert pass_for(first, stored).repeat(stored).to_dict() == stored
+    assert pass_of_version_1(first).repeat(stored).to_dict() == stored
 
 
 def test_probes_that_exceed_a_slice_are_not_made():

@@ -16,7 +16,7 @@ from ...skipping.obstacles import lacking_bytes, obstacles_of
 from ...skipping.verdict import Verdict
 from ...system.units import counted, format_seconds
 from ...system.wording import Choice
-from ..first_pass import first_pass_at_best, first_pass_of, is_large
+from ..first_pass import choose_search, first_pass_at_best, is_large
 from ..prepare import wait_for_inputs
 from ..rasters import as_searched, has_short_heads, why_not_stacked
 from ..request import Job, LongCall, Pass
@@ -125,10 +125,9 @@ def _causes(job: Job, reason: NoSkipping) -> str:
             return ""
     except NoSkipping:
         return ""
-    try:
-        first = first_pass_of(job)
-    except NoSkipping as obstacle:
-        return f"{obstacle}. {obstacle.remedy}" if obstacle.remedy else ""
+    first, obstacle, *_ = choose_search(job)
+    if first is None:
+        return f"{obstacle}. {obstacle.remedy}" if obstacle and obstacle.remedy else ""
 
     sentences = []
     for cause in obstacles_of(first, reason, job.values or first.values()):

@@ -66,7 +66,7 @@ class Allowance:
     """The balance of one thread, counted in rows of the panels. A finished row earns 1, and searches spend it.
 
     If nothing is left, the tree rests until rows in the panels have earned a stake. The thread will have about ``rows``
-    rows, and up to ``max_packets`` of ``packet_rows`` each may search together. Their compiled code spends the ``fuel``.
+    rows, and up to ``max_packets`` of ``packet_rows`` each may search together. They spend the ``fuel``.
     """
 
     def __init__(self, rows: int, packet_rows: int, max_packets: int) -> None:

@@ -303,7 +303,7 @@ def _add_block(
         return passing_rows
 
     def drop_lost_ties(first: Value, keys: Value) -> Value:
-        """Clear the bits of keys that only come near their floor, or tie and lose. Return a word of the rows that keep any."""
+        """Clear the bits of keys just below their floor, or that lose a tie. Return a word of the rows with others."""
         indices = call.key_indices.row(item.batch, item.head // call.heads_per_key, start + first)
         passing_rows = e.value(0)
         for v in vectors:

@@ -1,4 +1,4 @@
-"""Scores all pairs of the rows that a tree has given up, by the kernel of ``cpu.py`` and in the memory of one thread."""
+"""Scores all pairs of the rows that a tree has given up, by the kernel of ``cpu.py``, on one thread."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def load_panels(sizes: TreeSizes, score: Distance) -> Code:
 
 
 class Panels:
-    """Searches all sorted ``keys``, within some ``memory``. Unless they are ``resident``, it reads them into that too."""
+    """Searches all sorted ``keys`` within some ``memory``, into which it reads them unless they are ``resident``."""
 
     def __init__(
         self, keys: SortedPoints, resident: Keys | None, sizes: TreeSizes, score: Distance, memory: np.ndarray

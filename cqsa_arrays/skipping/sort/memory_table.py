@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from ..inputs.file_arrays import Store
@@ -59,6 +59,10 @@ class MemoryTable:
     @property
     def disk_bytes(self) -> int:
         return bytes_in_files(self.terms)
+
+    def with_terms(self, terms: Iterable[Term]) -> MemoryTable:
+        """Return the table with further ``terms``, which lie in the room of the mask."""
+        return replace(self, terms=(*self.terms, *terms))
 
     def in_file(self, name: str) -> bool:
         return any(term.in_file for term in self.terms if term.name == name)
