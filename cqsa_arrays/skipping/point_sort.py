@@ -116,6 +116,7 @@ class PointSort:
             share_order=inputs.heads_share_order,
             table=self.table,
             cells=self.cells,
+            has_one_tree=self.sortability.room.has_tree,
         )
         return self.copied(arranger.arrange())
 

@@ -140,6 +140,11 @@ class Sortability:
         return self.plain_mask.is_separable or not self.segment_finder.mask_fits(self.room.peak_bytes)
 
     @property
+    def mask_allows_sorting(self) -> bool:
+        """A tree knows the caller's indices, so it hides a row's own key within a segment in any order."""
+        return self.mask.allows_sorting or (self.room.has_tree and self.segments is not None)
+
+    @property
     def can_sort(self) -> bool:
         """Whether the points can be sorted in space."""
         return self.why_unsorted is None
@@ -151,7 +156,7 @@ class Sortability:
             return NoSkipping("this kernel needs it", "Compute on the CPU")
         if self.lacks_room_for_segments and not self.plain_mask.is_separable:
             return NoRoomToSkip("their segments do not fit the budget")
-        if not self.mask.allows_sorting:
+        if not self.mask_allows_sorting:
             return NoSkipping("the mask depends on it", "Use a mask of the keys or of segments, or sort the points")
         if max(self.queries.tokens, self.keys.tokens) > MAX_TOKENS:
             return NoSkipping("they are too many to sort")

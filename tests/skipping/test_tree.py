@@ -2,6 +2,7 @@
 
 import logging
 import os
+from collections import Counter
 from functools import partial
 from pathlib import Path
 
@@ -13,12 +14,15 @@ from support.cases.skipping_cases import CLOUDS, cloud, spill, without_trees
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.durable import status
-from cqsa_arrays.operations.top_k import tree
+from cqsa_arrays.operations.top_k import allowance, tree, tree_kernel, tree_panels
 from cqsa_arrays.operations.top_k.tree_pages import PageCache
+from cqsa_arrays.operations.top_k.tree_panels import Panels
 from cqsa_arrays.operations.top_k.tree_step import TreeStep
+from cqsa_arrays.planner.kernel import Part
+from cqsa_arrays.scoring.scores.score import Distance
 from cqsa_arrays.skipping import first_pass, tree_pass
 from cqsa_arrays.skipping.search import paged_tree
-from cqsa_arrays.skipping.search.paged_tree import TreeSizes
+from cqsa_arrays.skipping.search.paged_tree import Sees, TreeSizes
 from cqsa_arrays.verification.partial import verify_partial
 
 DISTANCE = cqsa.laplacian(1)
@@ -46,7 +50,29 @@ def trees(monkeypatch):
 
 
 @pytest.fixture
+def work(monkeypatch):
+    """Counts the "fuel" that searches spend, the "most" of it without a return to Python, and the "panel rows"."""
+    counts, settle, search = Counter(), allowance.Allowance.settle, Panels.search
+
+    def settled(self, finished_rows):
+        spent = self._filled - self.fuel.item()
+        counts["fuel"] += spent
+        counts["most"] = max(counts["most"], spent)
+        return settle(self, finished_rows)
+
+    def searched(self, queries, window):
+        counts["panel rows"] += len(queries.indices)
+        return search(self, queries, window)
+
+    monkeypatch.setattr(allowance.Allowance, "settle", settled)
+    monkeypatch.setattr(Panels, "search", searched)
+    monkeypatch.setattr(tree_kernel, "MAX_PART_S", np.inf)
+    return counts
+
+
+@pytest.fixture
 def _any_size(monkeypatch):
+    monkeypatch.setattr(tree_pass.TreePass, "_pays", lambda self, costs: True)
     monkeypatch.setattr(tree_pass, "PLACE_PAIRS", 10**9)
     monkeypatch.setattr(tree, "MIN_ITEM_PAIRS", 1)
 
@@ -75,9 +101,33 @@ def drawn_points(rng, shape, dtype):
     return x
 
 
+def drawn_segments(rng, queries, keys):
+    """Return a mask of few or many segments, consecutive or shuffled, that shows a query its own or the others."""
+    count = rng.choice([2, 7, 60])
+    arrange = np.sort if rng.random() < 0.5 else np.asarray
+    key_ids = arrange(rng.integers(count, size=keys) ** 2)
+    is_square = queries == keys and rng.random() < 0.8
+    mask = (
+        cqsa.segments(key_ids) if is_square else cqsa.segments(arrange(rng.integers(count, size=queries) ** 2), key_ids)
+    )
+    if rng.random() < 0.4:
+        mask = ~mask
+    return mask & OTHERS if is_square and rng.random() < 0.5 else mask
+
+
+def give_up_at_random(rng, monkeypatch):
+    """Let searches pause often, give up for a few rows or for most, and perhaps end each part at once."""
+    monkeypatch.setattr(allowance, "EARNED_SHARE", 10 ** rng.uniform(-2, 0))
+    monkeypatch.setattr(allowance, "TRIAL_SHARE", rng.choice([0.05, 0.9]))
+    monkeypatch.setattr(allowance, "MAX_FUEL", int(10 ** rng.uniform(7, 10)))
+    monkeypatch.setattr(allowance, "MIN_STAKE_WORK", 0)
+    monkeypatch.setattr(allowance, "MIN_SAVED_WORK", 0)
+    monkeypatch.setattr(tree_kernel, "MAX_PART_S", rng.choice([np.inf, np.inf, -1]))
+
+
 def drawn_call(rng):
     """Return the arguments and the keywords of a call, in which no query sees a key with NaN."""
-    dtype, dim = [("float32", 1), ("float32", 3), ("float64", 2), ("float64", 5)][rng.integers(4)]
+    dtype, dim = [("float32", 1), ("float32", 3), ("float64", 2), ("float64", 5), ("float32", 15)][rng.integers(5)]
     batch, key_heads, heads_per_key = rng.choice([1, 1, 1, 2], 3)
     keys = int(rng.choice([30, 1024, 2500, 5000]))
     q = k = drawn_points(rng, (batch, key_heads, keys, dim), dtype)
@@ -86,7 +136,8 @@ def drawn_call(rng):
     is_shown = ~np.isnan(k).any(axis=(1, 3))[:, None, None] & (rng.random(keys) < rng.choice([1, 1, 0.6, 0.002]))
     masks = [] if is_shown.all() else [is_shown]
     if keys > 1000:
-        masks += [[], [OTHERS], [~cqsa.window(40, 3)], [cqsa.lengths(keys - 99, q.shape[2] - 9)]][rng.integers(4)]
+        others = [], [OTHERS], [~cqsa.window(40, 3)], [cqsa.lengths(keys - 99, q.shape[2] - 9)]
+        masks += [drawn_segments(rng, q.shape[2], keys)] if rng.random() < 0.5 else others[rng.integers(4)]
     mask = masks[0] & masks[1] if len(masks) == 2 else (masks or [None])[0]
     bandwidth = 10 ** rng.uniform(-2, 2, dim) if rng.random() < 0.3 else 1.0
     score = (cqsa.gaussian if rng.random() < 0.3 else cqsa.laplacian)(bandwidth)
@@ -101,15 +152,70 @@ def test_drawn_calls_have_the_bits_of_all_pairs(trees, monkeypatch, route, seed)
     arguments, keywords = drawn_call(rng)
     expected = cqsa.top_k(*arguments, **keywords, options=ALL_PAIRS)
     assert not trees
+    if rng.random() < 0.7:
+        give_up_at_random(rng, monkeypatch)
     if route == "files":
         pages = int(rng.integers(2, 4))
+        has_panels = rng.random() < 0.6
         spill(monkeypatch, 100_000, 48)
-        monkeypatch.setattr(TreeSizes, "caches", lambda self, room_bytes, threads: (threads, pages))
+        monkeypatch.setattr(
+            TreeSizes, "caches", lambda self, _, threads: (threads, self.panel_pages if has_panels else pages)
+        )
         keywords |= {"out": "out.h5", "memory": int(rng.integers(8, 40)) << 20}
     options = Options(threads=int(rng.integers(1, 4)), cover="auto" if route == "whole" else "rectangular")
     assert_same_bits(cqsa.top_k(*arguments, **keywords, options=options), expected)
     assert trees or (expected[1] == -1).all()
     assert all(trees) or route != "files"
+
+
+def sphere(rng, points):
+    x = rng.standard_normal((points, 3), "f4")
+    return x / np.linalg.norm(x, axis=1, keepdims=True)
+
+
+@pytest.mark.usefixtures("_any_size")
+@pytest.mark.parametrize("keywords", [{}, {"memory": "6MiB", "out": "out.h5"}], ids=["in memory", "in pages"])
+@pytest.mark.parametrize("fill_values", [0, 800, 4000])
+def test_only_hard_rows_go_to_the_panels_and_cost_little_more(work, monkeypatch, keywords, fill_values):
+    rng = np.random.default_rng(0)
+    q, k = sphere(rng, 4000), sphere(rng, 40_000)
+    q[:fill_values] = 0  # all keys nearly tie
+    if keywords:
+        spill(monkeypatch, 1 << 20, 48)
+    monkeypatch.setattr(allowance, "MAX_FUEL", 10**8)
+    found = cqsa.top_k(q, k, 8, score=DISTANCE, device="cpu", options=Options(threads=1), **keywords)
+    assert 0.9 * fill_values <= work["panel rows"] <= 2.5 * fill_values
+    row_work = allowance.Prices.of(TreeSizes(len(k), 3, 4, 8), "laplacian").row_work(len(k), 8)
+    assert work["fuel"] < 0.4 * len(q) * row_work
+    assert work["most"] < 3 * 10**8
+    assert_same_bits(found, cqsa.top_k(q, k, 8, score=DISTANCE, device="cpu", options=ALL_PAIRS))
+
+
+@pytest.mark.usefixtures("_any_size")
+def test_a_job_stops_within_a_part_of_hard_rows_and_counts_each_row_once(monkeypatch):
+    x = stored(sphere(np.random.default_rng(0), 3000))
+    monkeypatch.setattr(tree_kernel, "MAX_PART_S", -1)  # every part takes too long
+    monkeypatch.setattr(tree_panels, "MAX_ROWS", 240)
+    reported, report = [], Part.report
+    monkeypatch.setattr(Part, "report", lambda self, rows: reported.append(rows) or report(self, rows))
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.top_k(X, X, 3, score=DISTANCE, out="out.h5", device="cpu", options=Options(durable=True, max_time=1e-9))
+    now = status("out.h5")
+    assert now.done_pairs / now.pairs == 240 / 3000
+    found = cqsa.resume("out.h5", device="cpu")
+    assert [row for rows in reported for row in range(rows.start, rows.stop)] == list(range(3000))
+    assert_same_bits(found, cqsa.top_k(x, x, 3, score=DISTANCE, device="cpu", options=ALL_PAIRS))
+
+
+@pytest.mark.parametrize("count", [1, 256])
+@pytest.mark.parametrize(("dim", "itemsize"), [(1, 4), (15, 8)])
+@pytest.mark.parametrize("sees", Sees)
+def test_the_panels_fit_their_term_and_the_smallest_cache_that_has_any(count, dim, itemsize, sees):
+    sizes = TreeSizes(10**5, dim, itemsize, count, sees)
+    for resident, size_bytes in ((object(), sizes.panel_bytes), (None, sizes.panel_pages * sizes.page_bytes)):
+        assert (
+            Panels(None, resident, sizes, Distance("laplacian", (1.0,)), np.empty(size_bytes, "uint8")).max_rows >= 48
+        )
 
 
 @pytest.mark.usefixtures("_any_size")
@@ -169,6 +275,36 @@ def test_rasters_and_patches_with_gaps(trees, monkeypatch, kind, out):
     assert len(trees) == 1
 
 
+def test_a_raster_of_queries_has_the_tree_of_a_whole_call(trees):
+    rng = np.random.default_rng(0)
+    q, k = rng.random((100, 60, 4), "f4")[:, :50, ::2], rng.random((700, 2), "f4")
+    assert "k-d tree" in cqsa.top_k.plan(q, k, 4, score=DISTANCE, device="cpu")[0].may_skip
+    for _ in range(2):  # the second call is cached
+        found = cqsa.top_k(q, k, 4, score=DISTANCE, device="cpu")
+        assert_same_bits(found, cqsa.top_k(q, k, 4, score=DISTANCE, device="cpu", options=ALL_PAIRS))
+    assert trees == [0, 0]
+    k[123] = np.nan
+    with pytest.raises(cqsa.ArgumentError, match="key 123 has NaN"):
+        cqsa.top_k(q, k, 4, score=DISTANCE, device="cpu")
+
+
+def test_points_in_small_chunks_have_the_tree_in_the_smallest_budget(trees):
+    x = np.random.default_rng(0).random((40_000, 3), "f4")
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("x", data=x, chunks=(1000, 3))
+    found = cqsa.top_k(X, X, 4, score=DISTANCE, memory="6MiB", out="out.h5", device="cpu")
+    assert trees
+    assert_same_bits(found, cqsa.top_k(x, x, 4, score=DISTANCE, device="cpu"))
+
+
+@pytest.mark.parametrize(("length", "shuffles", "has_tree"), [(30, False, False), (30, True, True), (500, False, True)])
+def test_short_consecutive_segments_keep_the_panels(trees, length, shuffles, has_tree):
+    rng = np.random.default_rng(0)
+    x, ids = rng.random((9000, 3), "f4"), np.arange(9000) // length
+    cqsa.top_k(x, x, 8, score=DISTANCE, mask=cqsa.segments(rng.permutation(ids) if shuffles else ids), device="cpu")
+    assert bool(trees) == has_tree
+
+
 def test_a_cached_step_takes_other_points_and_masks(trees, monkeypatch):
     steps, make = [], TreeStep.__init__
     monkeypatch.setattr(TreeStep, "__init__", lambda *arguments: steps.append(make(*arguments)))
@@ -201,7 +337,8 @@ def test_more_queries_must_repay_the_sort_of_longer_keys_in_files(queries, dim, 
 
 
 @pytest.mark.slow
-def test_the_panels_keep_points_beyond_the_budget_in_stored_order(trees):
+def test_the_panels_keep_points_beyond_the_budget_in_stored_order(trees, monkeypatch):
+    without_trees(monkeypatch)
     x = np.random.default_rng(0).random((60_000, 8))
     mask = cqsa.segments(np.arange(len(x)) // 6000)
     _, indices = cqsa.top_k(x, x, 1, score=DISTANCE, mask=mask, memory="7MiB", device="cpu")
@@ -237,6 +374,18 @@ def test_a_full_scratch_disk_costs_only_time_unless_that_is_too_much(trees, monk
         call()
 
 
+def test_segments_without_a_disk_search_near_keys_however_long_that_takes(trees, monkeypatch, caplog):
+    x = np.random.default_rng(0).random((20_000, 2), "f4")
+    monkeypatch.setattr(tree_pass.TreePass, "scratch_bytes", lambda self, output_bytes: 1 << 60)
+    monkeypatch.setattr("cqsa_arrays.calls.skipping.BEARABLE_S", 0)
+    mask = cqsa.segments(np.arange(len(x)) % 2)
+    with caplog.at_level(logging.INFO, "cqsa_arrays"):
+        _, indices = cqsa.top_k(x, x, 1, score=DISTANCE, mask=mask, out="out.h5", device="cpu")
+    assert np.array_equal(indices[:, 0], np.arange(len(x)))
+    assert not trees
+    assert "skipping leaves" in caplog.text
+
+
 @pytest.mark.usefixtures("_any_size")
 def test_searches_share_the_pages_of_a_small_cache(monkeypatch):
     x = np.random.default_rng(0).random((24_000, 5))
@@ -262,9 +411,14 @@ def stopped_job(**keywords):
 
 
 @pytest.mark.parametrize(("first", "then", "loses_order"), [("1GiB", "8MiB", False), ("8MiB", "1GiB", True)])
-def test_a_stopped_job_continues_in_another_budget(trees, monkeypatch, first, then, loses_order):
+@pytest.mark.parametrize("kind", ["lengths", "scans", "folds"])
+def test_a_stopped_job_continues_in_another_budget(trees, monkeypatch, kind, first, then, loses_order):
     x = stored(cloud("duplicates", np.random.default_rng(0), 20_000, 2, "float64"))
-    mask = OTHERS & cqsa.lengths(19_000, 15_000)
+    mask = {
+        "lengths": OTHERS & cqsa.lengths(19_000, 15_000),
+        "scans": OTHERS & cqsa.segments(np.arange(20_000) // 7000),
+        "folds": ~cqsa.segments(np.arange(20_000) % 3),
+    }[kind]
     stopped_job(memory=first, mask=mask)
     now = status("out.h5")
     assert 0.1 < now.done_pairs / now.pairs < 0.6

@@ -13,6 +13,8 @@ from ...skipping.search.paged_tree import TreeSizes
 STAKE = 1.5
 # Rows in the panels earn this share of their work toward the next trial of the tree.
 TRIAL_SHARE = 0.05
+# After easy rows, the hard ones may be few. The share then begins at this, and halves with each trial that fails.
+FIRST_TRIAL_SHARE = 0.4
 # If packets wait for pages together, a trial has up to this many. A single one would load pages for itself alone.
 TRIAL_PACKETS = 8
 # A thread saves the stakes of this many more packets, so that easy rows do not pay for a long series of hard ones.
@@ -50,7 +52,7 @@ class Prices(NamedTuple):
             candidate=25_000,
             move=6000,
             call=3_000_000,
-            page=20_000_000 + 2_000_000 * dim * words,
+            page=30_000_000 + 2_000_000 * dim * words,
             pair=((450 if kind == "laplacian" else 200) + 78 * dim) * (1 + 3 * words) // 4,
             place=12_000 + 12_000 * words,
             row=100_000,
@@ -75,6 +77,7 @@ class Allowance:
         first_packets = max(1, min(max_packets, int(TRIAL_SHARE * rows / self._packet_stake)))
         self._balance = first_packets * self._packet_stake
         self._trial_stake = min(first_packets, TRIAL_PACKETS) * self._packet_stake
+        self._trial_share = TRIAL_SHARE
         self._row_work = 1.0
         self._filled = 0
         self._resting_rows = 0
@@ -100,7 +103,8 @@ class Allowance:
         """Start again with a stake. If the tree ``rests``, rows in the panels must first earn it, and pay the debts."""
         stake = max(self._trial_stake, MIN_STAKE_WORK / self._row_work)
         if rests:
-            self._resting_rows = math.ceil((stake - self._balance) / TRIAL_SHARE)
+            self._resting_rows = math.ceil((stake - self._balance) / self._trial_share)
+        self._trial_share = max(TRIAL_SHARE, self._trial_share / 2)
         self._balance = stake
         self._refuel()
 
@@ -112,6 +116,8 @@ class Allowance:
 
     def _refuel(self) -> None:
         most = max((self._max_packets + SAVED_PACKETS) * self._packet_stake, MIN_SAVED_WORK / self._row_work)
-        self._balance = min(self._balance, most)
+        if self._balance > most:
+            self._balance = most
+            self._trial_share = FIRST_TRIAL_SHARE
         self._filled = min(math.ceil(self._balance * self._row_work), MAX_FUEL)
         self.fuel[0] = self._filled

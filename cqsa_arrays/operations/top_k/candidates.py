@@ -139,9 +139,11 @@ class SearchCall(KernelCall):
     mutex = Field(POINTER)
     coordinate_factors = Field(POINTER)  # for ``pairs``: the scale of a product, or the factors of a distance
     key_indices = Field(Strided)  # int32 (batch, key heads, keys), if the keys are sorted: the caller's index of each
-    # If the mask hides a window of the caller's indices: int32 (batch, heads, 1, 2), and the index of each row.
+    # If the mask hides a window of differences: int32 (batch, heads, 1, 2), and the int32 tag of each row and key.
+    # Tags are the caller's indices, or the ids of segments.
     hidden_windows = Field(Strided)
-    query_indices = Field(Strided)
+    query_tags = Field(Strided)
+    key_tags = Field(Strided)
 
 
 class PanelRows:

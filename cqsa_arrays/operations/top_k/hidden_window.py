@@ -20,11 +20,11 @@ class _Window:
         ends = call.hidden_windows.row(item.batch, item.head, e.value(0))
         self._low = ends.load(I32)
         self._high = (ends + 4).load(I32)
-        self._keys = call.key_indices.row(item.batch, item.head // call.heads_per_key, start)
+        self._keys = call.key_tags.row(item.batch, item.head // call.heads_per_key, start)
         queries = e.stack(e.words)
         with e.loop(e.lanes) as lane:
             row = panel.first_row + e.minimum(v * e.lanes + lane, panel.rows - 1)  # spare lanes repeat the last row
-            (queries + lane * 4).store(call.query_indices.row(item.batch, item.head, row).load(I32))
+            (queries + lane * 4).store(call.query_tags.row(item.batch, item.head, row).load(I32))
         self._queries = queries.load(e.words)
 
     def hides(self, key: Value) -> Value:

@@ -106,8 +106,12 @@ def _lowest_index(e: Emitter, call: SearchCall, item: Item, start: Value, count:
     lowest = e.variable(start)
     with e.when(call.key_indices.data.is_set):
         indices = call.key_indices.row(item.batch, item.head // call.heads_per_key, start)
-        smallest = e.variable(indices.load(I32))
-        with e.loop(count) as key:
+        in_vectors = count & -e.lanes
+        lanes = e.variable(indices.load(I32), e.words)
+        with e.range(0, in_vectors, e.lanes) as key:
+            lanes.value = e.minimum(lanes.value, (indices + key * 4).load(e.words))
+        smallest = e.variable(e.reduce("smin", lanes.value))
+        with e.range(in_vectors, count) as key:
             smallest.value = e.minimum(smallest.value, (indices + key * 4).load(I32))
         lowest.value = smallest.value.astype(I64)
     return lowest.value

@@ -12,12 +12,13 @@ import numpy as np
 from ...kernels.cpu.code import address_of
 from ...scoring.ranges import Range
 from ...skipping.inputs.file_arrays import Array, FileArray
-from ...skipping.search.paged_tree import PAGE, PAGE_CELLS, TreeSizes
+from ...skipping.search.paged_tree import PAGE, PAGE_CELLS, Sees, TreeSizes
+from ...skipping.segments.token_segments import TOKENS_AT_ONCE, TokenIds
 from ...storage import copy_elements
 from ...system.arithmetic import round_up
 from ...system.lazy_loading import once
 from ...system.maps import CACHE_LINE_BYTES, allocate, heap_bytes
-from .tree_code import BoundsCall, bound_nodes, search_tree
+from .tree_code import BoundsCall, Form, bound_nodes, search_tree
 
 # Smaller arrays come from the heap, which saves the page faults of a new map.
 MIN_MAPPED_BYTES = 256 << 10
@@ -31,10 +32,10 @@ class TreeCode(NamedTuple):
 
 
 @once
-def load_code(dtype: str, dim: int, kind: str) -> TreeCode:
+def load_code(dtype: str, form: Form, kind: str) -> TreeCode:
     """Compile or load the code for a ``kind`` of distance."""
-    bound = address_of(bound_nodes, dtype, dim)
-    search = address_of(search_tree, dtype, dim, kind == "laplacian")
+    bound = address_of(bound_nodes, dtype, form)
+    search = address_of(search_tree, dtype, form, kind == "laplacian")
     return TreeCode(
         ctypes.CFUNCTYPE(None, ctypes.c_char_p)(bound), ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_char_p)(search)
     )
@@ -62,29 +63,73 @@ class Arena:
 
 
 class SortedPoints(NamedTuple):
-    """Some ``points`` (n, dim) in sorted order, and the caller's ``indices`` of them, as int32."""
+    """Some ``points`` (n, dim) in sorted order, and the caller's ``indices`` of them, as int32.
+
+    The ``ids`` of any segments are in the caller's order. If the points are sorted by them first, ``borders`` has the
+    place at which each segment begins, and the end of the last.
+    """
 
     points: Array
     indices: Array
+    ids: TokenIds | None = None
+    borders: np.ndarray | None = None
+
+    def ids_of(self, indices: np.ndarray, out: np.ndarray | None = None) -> np.ndarray | None:
+        """Return the ids of some of its ``indices``, as int32."""
+        if self.ids is None:
+            return None
+        ids = np.empty(len(indices), np.int32) if out is None else out
+        for some in Range(0, len(indices)).split(TOKENS_AT_ONCE):
+            ids[some.slice] = self.ids.take(indices[some.slice])
+        return ids
+
+    def segment_places(self, ids: np.ndarray | None) -> tuple[np.ndarray, np.ndarray]:
+        """Return where the segment of each of some ``ids`` begins and ends."""
+        assert self.borders is not None
+        assert ids is not None
+        return self.borders[ids], self.borders[1:][ids]
 
 
-class Keys(NamedTuple):
-    """The same in contiguous arrays, with the type of the arithmetic."""
+class Addresses(NamedTuple):
+    """Those of some ``Points``. NumPy takes longer to tell an address than a short search takes."""
+
+    points: int
+    indices: int
+    ids: int
+    point_bytes: int
+
+    def at(self, place: int) -> tuple[int, int, int]:
+        """Return the fields of a call for the points from this ``place`` on. Code without ids ignores the last."""
+        return self.points + place * self.point_bytes, self.indices + 4 * place, self.ids + 4 * place
+
+
+class Points(NamedTuple):
+    """Sorted points as compiled code takes them: contiguous, with the type of the arithmetic, and with sorted ids."""
 
     points: np.ndarray
     indices: np.ndarray
+    ids: np.ndarray | None
 
     @classmethod
-    def within(cls, arena: Arena, tokens: int, sizes: TreeSizes) -> Keys:
+    def of(cls, source: SortedPoints, places: Range, dtype: str) -> Points:
+        """Return those at some ``places``, without a copy if possible."""
+        points = np.ascontiguousarray(source.points[places.slice], dtype)
+        indices = np.ascontiguousarray(source.indices[places.slice], np.int32)
+        return cls(points, indices, source.ids_of(indices))
+
+    @classmethod
+    def within(cls, arena: Arena, tokens: int, sizes: TreeSizes) -> Points:
         """Return room for this many ``tokens``."""
-        return cls(arena.take((tokens, sizes.dim), sizes.dtype), arena.take((tokens,), "int32"))
+        ids = None if sizes.sees == Sees.ALL else arena.take((tokens,), "int32")
+        return cls(arena.take((tokens, sizes.dim), sizes.dtype), arena.take((tokens,), "int32"), ids)
 
     @property
-    def fields(self) -> tuple[int, ...]:
-        return _addresses(*self)
+    def addresses(self) -> Addresses:
+        return Addresses(*_addresses(*self), self.points.shape[1] * self.points.itemsize)
 
-    def part(self, places: Range) -> Keys:
-        return Keys(self.points[places.slice], self.indices[places.slice])
+    def part(self, places: Range) -> Points:
+        some = places.slice
+        return Points(self.points[some], self.indices[some], None if self.ids is None else self.ids[some])
 
     def read(self, keys: SortedPoints, start: int) -> None:
         """Fill the arrays with the ``keys`` from ``start`` on."""
@@ -93,25 +138,25 @@ class Keys(NamedTuple):
                 source.read_into(target, start)
             else:
                 copy_elements(target, source[start : start + len(target)])
+        keys.ids_of(self.indices, out=self.ids)
 
 
-class Pages(NamedTuple):
+class Pages:
     """The ``keys`` and ``nodes`` of the slots that hold pages. ``slots`` has the slot of each page, or -1."""
 
-    slots: np.ndarray
-    keys: Keys
-    nodes: np.ndarray
-    uses: np.ndarray | None = None
+    def __init__(self, slots: np.ndarray, keys: Points, nodes: np.ndarray, uses: np.ndarray | None = None) -> None:
+        self.slots = slots
+        self.keys = keys
+        self.nodes = nodes
+        self._key_addresses = keys.addresses
+        self._nodes_address = nodes.ctypes.data
+        self.fields = slots.ctypes.data, *self._key_addresses.at(0), *_addresses(nodes, uses)  # of a ``TreeCall``
 
-    @property
-    def fields(self) -> tuple[int, ...]:
-        """Their addresses, as a ``TreeCall`` takes them."""
-        return _addresses(self.slots, *self.keys, self.nodes, self.uses)
-
-    def bound(self, code: TreeCode, slots: Range, keys: Keys) -> None:
-        """Make the nodes of some ``slots``, which begin with these ``keys``."""
-        nodes = self.nodes[slots.start :].ctypes.data
-        code.bound(BoundsCall.layout.pack(nodes, len(slots), PAGE_CELLS, len(keys.indices), *keys.fields))
+    def bound(self, code: TreeCode, slots: Range, tokens: int) -> None:
+        """Make the nodes of some ``slots``, which begin with this many ``tokens``."""
+        nodes = self._nodes_address + slots.start * self.nodes.strides[0]
+        keys = self._key_addresses.at(slots.start * PAGE)
+        code.bound(BoundsCall.layout.pack(nodes, len(slots), PAGE_CELLS, tokens, *keys))
 
 
 def _addresses(*arrays: np.ndarray | None) -> tuple[int, ...]:
@@ -129,7 +174,7 @@ class PageCache:
         self._uses = np.zeros(1 + count, np.int64)
         self.pages = Pages(
             slots=np.full(sizes.pages, -1, np.int32),
-            keys=Keys.within(arena, count * PAGE, sizes),
+            keys=Points.within(arena, count * PAGE, sizes),
             nodes=arena.take((count, 2 * PAGE_CELLS, sizes.node_bytes), "uint8"),
             uses=self._uses,
         )
@@ -141,9 +186,8 @@ class PageCache:
         if self._held[slot] >= 0:
             pages.slots[self._held[slot]] = -1
         tokens = min(PAGE, self._tokens - page * PAGE)
-        keys = pages.keys.part(Range(slot * PAGE, slot * PAGE + tokens))
-        keys.read(self._keys, page * PAGE)
-        pages.bound(self._code, Range(slot, slot + 1), keys)
+        pages.keys.part(Range(slot * PAGE, slot * PAGE + tokens)).read(self._keys, page * PAGE)
+        pages.bound(self._code, Range(slot, slot + 1), tokens)
         self._held[slot] = page
         pages.slots[page] = slot
         return pages.nodes[slot]

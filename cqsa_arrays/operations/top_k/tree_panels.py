@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -17,12 +16,13 @@ from ...scoring.masking.intervals import Full
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance
 from ...skipping.inputs.hidden_windows import HiddenWindow
-from ...skipping.search.paged_tree import PAGE, TreeSizes
+from ...skipping.search.near_masks import ShownRows
+from ...skipping.search.paged_tree import PAGE, Sees, TreeSizes
 from ...system.workers import raise_if_dropped
 from .cpu import SEGMENT_STEP, Code, SearchLaunch
 from .search import search
 from .sizes import PANEL_ROWS, ScratchSizes
-from .tree_pages import Arena, Keys, SortedPoints
+from .tree_pages import Arena, Points, SortedPoints
 
 # An interrupt waits for one launch, and a commit for all launches of some rows. These are their limits.
 MAX_LAUNCH_KEYS = 1 << 16
@@ -53,7 +53,7 @@ class Panels:
     """Searches all sorted ``keys`` within some ``memory``, into which it reads them unless they are ``resident``."""
 
     def __init__(
-        self, keys: SortedPoints, resident: Keys | None, sizes: TreeSizes, score: Distance, memory: np.ndarray
+        self, keys: SortedPoints, resident: Points | None, sizes: TreeSizes, score: Distance, memory: np.ndarray
     ) -> None:
         self._keys = keys
         self._resident = resident
@@ -64,7 +64,7 @@ class Panels:
         arena = Arena(memory)
         if resident is None:
             key_bytes = min(len(memory) // 2, len(memory) - sizes.panel_bytes)
-            self._block = Keys.within(arena, max(1, key_bytes // sizes.key_bytes // PAGE) * PAGE, sizes)
+            self._block = Points.within(arena, max(1, key_bytes // sizes.key_bytes // PAGE) * PAGE, sizes)
         self._scratch = _scratch_sizes(sizes)
         self._scratch_address = np.array([arena.take((self._scratch.size_bytes,), "uint8").ctypes.data])
         rows = len(arena.rest) // (sizes.count * (sizes.itemsize + 8))
@@ -73,35 +73,55 @@ class Panels:
         shape = self.max_rows, sizes.count
         self._best = Best(arena.take(shape, sizes.dtype), arena.take(shape, "int64"))
 
-    def search(self, queries: Keys, window: HiddenWindow) -> Best:
+    def search(self, queries: Points, window: HiddenWindow) -> Best:
         """Return the best keys of up to ``max_rows`` ``queries``. They are valid until the next search."""
         best = Best(*(array[: len(queries.indices)] for array in self._best))
         best.scores.fill(-np.inf)
         best.indices.fill(-1)
         state = {"scores": best.scores[None, None], "indices": best.indices[None, None]}
-        ends = np.array([[[window]]], np.int32)
-        for keys in self._blocks(Range(0, self._sizes.tokens)):
+        by_ids = self._sizes.sees == Sees.OTHERS  # the window then hides equal ids
+        ends = np.array([[[HiddenWindow(0, 1) if by_ids else window]]], np.int32)
+        shown = self._shown(queries)
+        for places in self._blocks(shown):
+            raise_if_dropped()
+            keys = self._read(places)
+            low, high = (np.clip(bound - places.start, 0, len(places)) for bound in (shown.low, shown.high))
+            attention = Attention(shown._replace(low=low, high=high).mask(len(places)), self._score)
             k = keys.points[None, None]
-            inputs = Descriptor(queries.points[None, None], 0, [(0, k, k[..., :0])], Attention(Full(), self._score))
-            hidden = strided(ends) + _column(queries.indices) if window.width else 2 * NO_ARRAY
-            launch = SearchLaunch(inputs, self._scratch, self._code, self._factors, threads=1, sees_all_keys=True)
+            inputs = Descriptor(queries.points[None, None], 0, [(0, k, k[..., :0])], attention)
+            hidden = 3 * NO_ARRAY
+            if by_ids or window.width:
+                tags = (queries.ids, keys.ids) if by_ids else (queries.indices, keys.indices)
+                hidden = strided(ends) + _column(tags[0]) + _column(tags[1])
+            scatters = bool((high - low).min() == len(places))
+            launch = SearchLaunch(inputs, self._scratch, self._code, self._factors, threads=1, sees_all_keys=scatters)
             order_fields = _column(keys.indices) + hidden
-            launch.run(inputs.fields, inputs.layer_count, len(keys.indices), state, order_fields, self._scratch_address)
+            launch.run(inputs.fields, inputs.layer_count, len(places), state, order_fields, self._scratch_address)
         return best
 
-    def _blocks(self, places: Range) -> Iterator[Keys]:
-        """Yield the keys at some ``places`` in scattered blocks: in their order, each block might beat the last."""
+    def _shown(self, queries: Points) -> ShownRows:
+        """Return the places of the keys that the ``queries`` see: all, or those of their segments."""
+        if self._sizes.sees != Sees.OWN:
+            return ShownRows(np.array([0]), np.array([0]), np.array([self._sizes.tokens]), hides_own=False)
+        low, high = self._keys.segment_places(queries.ids)
+        return ShownRows(np.arange(len(low)), low, high, hides_own=False).merged()
+
+    def _blocks(self, shown: ShownRows) -> list[Range]:
+        """Return the blocks with ``shown`` keys in a scattered order. In their own, each might beat the one before."""
         size = MAX_LAUNCH_KEYS if self._resident is not None else min(MAX_LAUNCH_KEYS, len(self._block.indices))
-        for some in sorted(places.split(size), key=lambda some: some.start // size * SEGMENT_STEP % 1):
-            raise_if_dropped()
-            if self._resident is not None:
-                yield self._resident.part(some)
-            else:
-                keys = self._block.part(Range(0, len(some)))
-                keys.read(self._keys, some.start)
-                yield keys
+        blocks = Range(int(shown.low.min()), int(shown.high.max())).split(size)
+        blocks = [block for block in blocks if ((shown.low < block.stop) & (shown.high > block.start)).any()]
+        return sorted(blocks, key=lambda block: block.start // size * SEGMENT_STEP % 1)
+
+    def _read(self, places: Range) -> Points:
+        if self._resident is not None:
+            return self._resident.part(places)
+        keys = self._block.part(Range(0, len(places)))
+        keys.read(self._keys, places.start)
+        return keys
 
 
-def _column(numbers: np.ndarray) -> tuple[int, ...]:
+def _column(numbers: np.ndarray | None) -> tuple[int, ...]:
     """Return the fields of an array with one of the ``numbers`` for each token."""
+    assert numbers is not None
     return strided(numbers[None, None, :, None])

@@ -64,6 +64,11 @@ class ShownRows(NamedTuple):
         starts = sizes[slots, groups].cumsum() - sizes[slots, groups]
         return cls(starts, low, np.where(QUERY_KINDS[groups] == HIDDEN, low, high), hides_own)
 
+    def merged(self) -> ShownRows:
+        """Return the same, with neighbouring groups joined if they see the same keys."""
+        is_new = (np.diff(self.low, prepend=-1) != 0) | (np.diff(self.high, prepend=-1) != 0)
+        return ShownRows(self.starts[is_new], self.low[is_new], self.high[is_new], self.hides_own)
+
     def mask(self, key_tokens: int) -> Mask:
         mask: Mask = Full()
         if (self.high - self.low < key_tokens).any():

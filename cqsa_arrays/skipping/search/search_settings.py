@@ -10,8 +10,8 @@ from ..sort.sort_inputs import MAX_TOKENS
 from ..sort.spatial_order import CELL
 from .head_search import PROBES
 
-# The methods of a search: with the points in stored order, or sorted in space.
-STORED, SORTED = "stored", "sorted"
+# The methods of a search: with the points in stored order, sorted in space, or in the tree of ``top_k``.
+STORED, SORTED, TREE = "stored", "sorted", "tree"
 # The queries in a leaf, which share one search: a panel of the CPU kernel, or a part of a GPU's launch.
 CPU_LEAF = 48
 GPU_LEAF = 384
@@ -39,7 +39,7 @@ def max_leaf(query_tokens: int, key_tokens: int) -> int:
 def was_sorted_by_segments(stored: Mapping[str, Any]) -> bool:
     """Whether a job's ``stored`` verdict says so. It may be any record."""
     parameters = stored.get("parameters")
-    return stored.get("method") == SORTED and isinstance(parameters, list) and parameters[-1:] == [BY_SEGMENTS]
+    return stored.get("method") in (SORTED, TREE) and isinstance(parameters, list) and parameters[-1:] == [BY_SEGMENTS]
 
 
 class Settings(NamedTuple):

@@ -123,11 +123,15 @@ def _of_entry(visibility: Visibility, entry: int, room: _Room) -> Segments | Non
     segments = _of_rectangles(intervals, visibility.lengths)
     if segments is not None:
         return segments
+    hides_diagonal = _hides_diagonal(visibility, intervals)
+    segments = _consecutive(visibility, intervals) if hides_diagonal else None
+    if segments is not None:
+        return segments
     hidden = algebra.inverted(intervals)
     segments = _of_rectangles(hidden.intervals, visibility.lengths) if hidden.is_exact else None
     if segments is not None:
         return replace(segments, are_inverse=True)
-    if not _hides_diagonal(visibility, intervals):
+    if not hides_diagonal:
         return None
     tokens = visibility.lengths["query"]
     segments = _proved(_guessed(_first_tokens, intervals, tokens, room), visibility, intervals)
@@ -140,6 +144,24 @@ def _of_rectangles(intervals: Mask, lengths: Mapping[str, int]) -> Segments | No
     """Return the segments that show exactly the pairs of the ``intervals`` of one head, if there are any."""
     stretches = runs_of_layers(intervals, lengths)
     return None if stretches is None else of_stretches(*stretches)
+
+
+def _consecutive(visibility: Visibility, intervals: Mask) -> Segments | None:
+    """Return the consecutive segments of ``intervals`` that hide the diagonal, without visiting each row.
+
+    Each piece lies within a square on the diagonal. Squares that overlap are one segment, if the pairs then add up.
+    """
+    tokens = visibility.lengths["query"]
+    rows, keys, _ = tables.rectangles(tables_of(intervals), Range(0, tokens))
+    starts = np.sort(np.minimum(rows[0], keys[0].clip(0)))
+    stops = np.sort(np.maximum(rows[1], keys[1]))
+    starts = np.append(0, starts[1:][starts[1:] >= stops[:-1]])
+    sizes = np.diff(starts, append=tokens)
+    if int(sizes @ (sizes - 1)) != visibility.pairs(intervals):
+        return None
+    stretches = RunsOfIds((1, tokens), starts, np.arange(len(starts)))
+    segments = of_stretches(stretches, stretches)
+    return replace(segments, hides_own=True) if are_few(segments) else None
 
 
 def _guessed(ids_of: Callable[[Mask, Range, int], np.ndarray], intervals: Mask, tokens: int, room: _Room) -> Segments:
@@ -232,6 +254,9 @@ def _proved(guess: Segments, visibility: Visibility, intervals: Mask) -> Segment
         rows_or_keys = tables.bridged(np.sort(np.concatenate([shown_rows, shown_keys]), axis=0), 0)
         own_pairs = int(row_sizes.sum() + key_sizes.sum() - np.diff(rows_or_keys).sum())
     wanted_pairs -= own_pairs
+
+    if visibility.compared_ids is not None and visibility.hidden_pairs(intervals) == own_pairs:  # they hide no others
+        return replace(guess, hides_own=own_pairs > 0)
 
     # All of them must lie within the intervals. Unless ids are compared, the intervals must hold no others.
     all_pairs = visibility.pairs(intervals)
