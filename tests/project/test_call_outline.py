@@ -22,6 +22,21 @@ def test_ordinary_and_durable_jobs_reach_the_executor_as_outlined(tmp_path):
     assert wrong_lines(outline("From the call to the executor"), stacks) == []
 
 
+def test_top_k_reaches_its_tree_and_the_panels_as_outlined(tmp_path):
+    rng = np.random.default_rng(0)
+    k = rng.standard_normal((20_000, 3), "float32")
+    k /= np.linalg.norm(k, axis=1, keepdims=True)
+    q = np.zeros((2500, 3), "float32")  # all keys nearly tie
+    options = cqsa.Options(threads=1, overwrite=True, sync=False)
+
+    def calls(rows):
+        for out in (None, tmp_path / "out.h5"):
+            cqsa.top_k(q[:rows], k, 8, score=cqsa.laplacian(1), device="cpu", out=out, options=options)
+
+    calls(2400)  # tracing the imports and the compilation would be slow
+    assert wrong_lines(outline("A call of `top_k`"), stacks_of(lambda: calls(2500))) == []
+
+
 def test_the_executor_reaches_the_cpu_kernel_as_outlined(tmp_path, monkeypatch):
     addresses = set()
     run_items = driver.run_items

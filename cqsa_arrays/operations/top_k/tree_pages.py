@@ -125,7 +125,8 @@ class Points(NamedTuple):
 
     @property
     def addresses(self) -> Addresses:
-        return Addresses(*_addresses(*self), self.points.shape[1] * self.points.itemsize)
+        points, indices, ids = _addresses(*self)
+        return Addresses(points, indices, ids, self.points.shape[1] * self.points.itemsize)
 
     def part(self, places: Range) -> Points:
         some = places.slice

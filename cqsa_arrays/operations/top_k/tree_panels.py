@@ -89,7 +89,7 @@ class Panels:
             attention = Attention(shown._replace(low=low, high=high).mask(len(places)), self._score)
             k = keys.points[None, None]
             inputs = Descriptor(queries.points[None, None], 0, [(0, k, k[..., :0])], attention)
-            hidden = 3 * NO_ARRAY
+            hidden: tuple[int, ...] = 3 * NO_ARRAY
             if by_ids or window.width:
                 tags = (queries.ids, keys.ids) if by_ids else (queries.indices, keys.indices)
                 hidden = strided(ends) + _column(tags[0]) + _column(tags[1])
