@@ -31,6 +31,7 @@ pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
 on_the_mock = pytest.mark.skipif(not mock_cuda.enabled(), reason="only the mock can be taken or filled so exactly")
 
 OPTIONS = cqsa.Options(threads=16)
+ALL_PAIRS = cqsa.Options(skip=False)
 
 
 @pytest.fixture
@@ -55,6 +56,16 @@ def test_patches_that_the_gpu_makes_count_as_their_cells(shape, radius):
     mask = cqsa.grid_window(shape, radius)
     plan = cqsa.plan(patches, patches, cqsa.patches(image, 1), mask=mask, score=cqsa.gaussian(3.0), options=OPTIONS)
     assert plan.device == "cuda:0"
+
+
+@pytest.mark.parametrize(
+    ("dim", "keywords", "device"),
+    [(4, {}, "cpu"), (5, {}, "cuda:0"), (3, {"causal": True}, "cuda:0"), (3, {"options": ALL_PAIRS}, "cuda:0")],
+)
+def test_a_tree_in_few_dimensions_stays_on_the_cpu(dim, keywords, device):
+    points = np.zeros((300_000, dim), "float32")
+    [plan] = cqsa.top_k.plan(points, points, 8, score=cqsa.laplacian(1), **keywords)
+    assert plan.device == device
 
 
 def test_a_wide_result_of_short_16_bit_vectors_keeps_the_accuracy_of_the_cpu():
