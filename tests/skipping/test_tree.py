@@ -360,6 +360,13 @@ def test_points_beyond_the_budget_are_searched_through_files(trees, caplog):
     assert_same_bits([each[:200] for each in found], expected)
 
 
+def test_folds_beyond_the_budget_have_a_tree():
+    x = stored(np.zeros((400_000, 2)))
+    mask = ~cqsa.segments(np.arange(len(x)) % 5)
+    [plan] = cqsa.top_k.plan(X, X, 2, score=DISTANCE, mask=mask, memory="6MiB", out="out.h5", device="cpu")
+    assert "k-d tree" in plan.may_skip
+
+
 def test_a_full_scratch_disk_costs_only_time_unless_that_is_too_much(trees, monkeypatch, caplog):
     x = np.random.default_rng(0).random((200_000, 3))
     call = partial(cqsa.top_k, x[:1000], x, 1, score=DISTANCE, memory="7MiB", device="cpu")

@@ -115,7 +115,7 @@ def _of_mask(visibility: Visibility, room: _Room) -> Segments | None:
 def _of_entry(visibility: Visibility, entry: int, room: _Room) -> Segments | None:
     """Return the segments of one batch entry."""
     intervals = visibility.intervals.of(entry, 0)
-    room.claim(_PIECE_BYTES * sum(table.shape[1] for table in tables_of(intervals)))
+    room.claim(_piece_bytes(intervals))
     if visibility.compared_ids is not None:
         guess = _compared(visibility.compared_ids, entry, visibility.lengths, room)
         return None if guess is None else _proved(guess, visibility, intervals)
@@ -138,6 +138,10 @@ def _of_entry(visibility: Visibility, entry: int, room: _Room) -> Segments | Non
     if segments is not None:
         return segments
     return _proved(replace(_guessed(_gap_starts, intervals, tokens, room), are_inverse=True), visibility, intervals)
+
+
+def _piece_bytes(intervals: Mask) -> int:
+    return _PIECE_BYTES * sum(table.shape[1] for table in tables_of(intervals))
 
 
 def _of_rectangles(intervals: Mask, lengths: Mapping[str, int]) -> Segments | None:
@@ -213,7 +217,7 @@ def _compared(compared: ComparedIds, entry: int, lengths: Mapping[str, int], roo
     if outline is not None:
         if not algebra.is_listed(outline):  # a window in a grid
             return None
-        room.claim(FINDING_BYTES * max(lengths["query"], lengths["key"]))
+        room.claim(_piece_bytes(outline))
     if compared.ids is None:
         assert outline is not None
         segments = _of_rectangles(outline, lengths)
