@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...engine.cuda.kernel import DeviceState, QueuedKernel
 from ...engine.cuda.self_test import ProbeSpec, checked_kernel, require_self_test, score_memory
@@ -19,8 +19,13 @@ from ...planner.kernel import Part, Slots
 from ...planner.protocols import OnGpu, Scored
 from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.cuda_statistics import rounded_lse
+from ...system.lazy_loading import LazyModule
 from .workspace import partial_buffer
+
+if TYPE_CHECKING:
+    from ...scoring import cuda_statistics
+else:
+    cuda_statistics = LazyModule("...scoring.cuda_statistics", __package__)
 
 
 def check_ahead(problem: Problem, sizes: Residency) -> None:
@@ -78,4 +83,4 @@ def finish_rows(kernel: CudaKernel | WindowKernel, state: BlockStatistics, to: F
     elif fresh:
         recording.apply(lambda lse: lse.fill(-math.inf), to.lse)
     else:
-        recording.apply(rounded_lse, state.m, state.l, to.lse)
+        recording.apply(cuda_statistics.rounded_lse, state.m, state.l, to.lse)
