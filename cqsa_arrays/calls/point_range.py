@@ -40,7 +40,8 @@ def distances_leave_float32(inputs: Inputs, score: Score, *, is_masked: bool, ha
 
     Distant points do not count if the ``score`` gives them no weight anyway.
     """
-    if inputs.q.dtype in (np.float16, np.float64):
+    dtypes = inputs.q.dtype, inputs.k.dtype
+    if dtypes == (np.float16, np.float16) or not all(np.can_cast(dtype, np.float32) for dtype in dtypes):
         return False
     samples = _sample(inputs.q), _sample(inputs.k)
     dim = inputs.q.shape[3]
