@@ -35,7 +35,7 @@ from ..storage.sources.inputs import Inputs
 from ..system import devices
 from ..system.arithmetic import round_up
 from ..system.errors import CqsaError
-from ..system.maps import CACHE_LINE_BYTES, heap_bytes
+from ..system.maps import CACHE_LINE_BYTES, allocate, heap_bytes
 from ..system.units import format_bytes
 from .arguments import check_layout, check_options, compute_dtype, max_threads, resolve_budget
 from .cached.inputs import reads_magnitudes
@@ -95,9 +95,17 @@ class ShortCall:
             if not is_copied:
                 assert isinstance(source, MemmapSource)
                 arrays |= dict.fromkeys(names, source.unmarked_array(tokens.stop))
-                if names_budget:  # otherwise the next call finds the pages in place
+                if names_budget or source.map_bytes > MAX_BYTES:  # otherwise the next call finds the pages in place
                     stack.callback(source.release, tokens)
         return arrays, watch
+
+    def placeholders(self) -> dict[str, np.ndarray]:
+        """Return zeros that stand for the inputs in files in a plan. They take no memory."""
+        arrays: dict[str, np.ndarray] = {}
+        for source, names, _, _ in self.files:
+            zeros = np.broadcast_to(np.zeros(source.shape[3], self.compute_dtype), source.shape)
+            arrays |= dict.fromkeys(names, source.layout.physical(zeros))
+        return arrays
 
     def in_memory(self, arrays: Mapping[str, np.ndarray]) -> Request:
         """Return the request of the call on the ``arrays`` that were read."""
@@ -105,7 +113,7 @@ class ShortCall:
         return replace(self.request, arguments=arguments, **self.settings)
 
     def plan_from(self, in_memory: Plan) -> Plan:
-        """Return the plan of this call, given that of the call on the arrays that were read."""
+        """Return the plan of this call, given that of the call on arrays in memory."""
         problem = in_memory.problem
         operands = {}
         for file in self.files:
@@ -115,12 +123,14 @@ class ShortCall:
             for name in file.names:
                 operands[name] = replace(problem.named[name], description=f"{origin}; {tokens} {how}")
         terms = MemoryTerm("inputs from files", self.input_bytes), *in_memory.chosen.terms
-        size = format_bytes(_size_bytes(self.files, self.compute_dtype))
+        read_bytes = sum(math.prod(file.block_shape) * file.source.dtype.itemsize for file in self.files)
+        size = format_bytes(read_bytes)
+        traffic = replace(in_memory.chosen.traffic, input_read_bytes=read_bytes)
         return replace(
             in_memory,
             problem=problem.with_operands(**operands),
             budget=self.budget,
-            chosen=replace(in_memory.chosen, terms=terms),
+            chosen=replace(in_memory.chosen, terms=terms, traffic=traffic),
             alternative=None,
             route=f"a short call: {size} of files are computed like arrays in memory, without samples",
         )
@@ -356,7 +366,9 @@ def _copies(files: list[FileInput], dtype: np.dtype, request: Request) -> dict[s
     sizes = [round_up(math.prod(file.block_shape) * dtype.itemsize, CACHE_LINE_BYTES) for file in files]
     before = max([file.tokens.start * _token_bytes(file.source, dtype) for file in files])
     offset = round_up(before, CACHE_LINE_BYTES)
-    space = heap_bytes(offset + sum(sizes))
+    space_bytes = offset + sum(sizes)
+    # On the heap, a window that moves on would leave all its pages behind.
+    space = allocate(space_bytes, np.uint8) if offset > WINDOW_BYTES else heap_bytes(space_bytes)
     threads = max_threads(request.options, None)
     arrays: dict[str, np.ndarray] = {}
     for file, size_bytes in zip(files, sizes, strict=True):

@@ -342,6 +342,44 @@ def test_the_cache_of_a_dataset_counts_only_as_far_as_its_chunks_fill_it(files):
         np.testing.assert_allclose(result, cqsa.attention(Q, K, K), atol=1e-6)
 
 
+def test_a_plan_reads_nothing_and_has_the_shapes_of_the_call(files, monkeypatch):
+    k = in_npy("k", K, files)
+    with monkeypatch.context() as patch:
+        patch.setattr(short_call.ShortCall, "read", None)
+        plan = cqsa.plan(Q, k, k, mask=cqsa.causal(99))
+        assert cqsa.top_k.plan(Q, k, 1)[0].route
+    assert plan.problem.key_tokens == K.shape[1]
+    assert K[:, :100].nbytes <= plan.chosen.traffic.input_read_bytes < K.nbytes
+    [wide] = cqsa.top_k.plan(Q * 1e25, in_npy("large", K * 1e25, files), 1)
+    assert wide.problem.compute_dtype == "float64"
+
+
+def _peaks_of_loops(folder):
+    """Return the memory that a moving window adds, and what slices of a large map add."""
+    os.chdir(folder)
+    q = np.ones((1, 64), "f4")
+    np.save("k.npy", np.ones((120_000, 64), "f4"))
+    short_call.MAX_BYTES = 8 * MIB
+    mapped = np.load("k.npy", mmap_mode="r")
+
+    def slide(offsets):
+        for offset in offsets:
+            cqsa.attention(q, "k.npy", "k.npy", mask=cqsa.window(999, 0, offset=offset), memory="12MiB")
+
+    def take_slices(starts):
+        for start in starts:
+            cqsa.attention(q, *[mapped[start : start + 8000]] * 2)
+
+    slide([119_000] * 3)  # loads the code
+    take_slices([0] * 3)
+    return added_by(slide, range(1000, 120_000, 1000)), added_by(take_slices, range(0, 120_000, 8000))
+
+
+@pytest.mark.slow
+def test_loops_leave_no_pages_behind(tmp_path):
+    assert max(in_fresh_process(_peaks_of_loops, tmp_path, steady_heap=False)) < 12 * MIB
+
+
 def _peaks_and_plans(folder):
     os.chdir(folder)
     q = np.ones((4, 1, 64), "f4")

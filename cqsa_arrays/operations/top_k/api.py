@@ -76,10 +76,10 @@ def top_k(
     A score of -inf hides its key. If a query sees fewer than ``count`` keys, its remaining scores are -inf and its
     remaining indices are -1. A query with NaN has no neighbours: its scores are NaN, and its indices are -1.
 
-    With `gaussian` or `laplacian` and no bias, in up to 8 dimensions and for a ``count`` of up to 256, a large call on
+    With `gaussian` or `laplacian` and no bias, in up to 15 dimensions and for a ``count`` of up to 256, a large call on
     the CPU searches a k-d tree of the keys. Points that exceed ``memory`` are sorted through scratch files. The mask
-    may select keys and queries, and hide a window, as ``~window(0, 0)`` does. The results are the same as without the
-    tree.
+    may select keys and queries, show or hide `segments`, and hide a window, as ``~window(0, 0)`` does. The results are
+    the same as without the tree.
 
     Examples
     --------

@@ -39,14 +39,14 @@ def select(
 
 
 def gathers_rows(key: Any, rank: int) -> bool:
-    """Whether ``key`` has indices with several axes, and takes whole slices of an array of ``rank`` for each.
+    """Whether ``key`` has indices that are no vector, and takes whole slices of an array of ``rank`` for each.
 
     >>> gathers_rows([[3, 1]], 2), gathers_rows([3, 1], 2), gathers_rows(([[3, 1]], [[0, 0]]), 2)
     (True, False, False)
     """
     parts = key if isinstance(key, tuple) else (key,)
-    arrays = [np.asarray(part) for part in parts if not (_consumes_no_axis(part) or isinstance(part, slice))]
-    return len(arrays) < rank and any(array.ndim > 1 and array.dtype.kind in "iu" for array in arrays)
+    arrays = [np.asarray(part) for part in parts if not (_consumes_no_axis(part) or isinstance(part, (slice, int)))]
+    return len(arrays) < rank and any(array.ndim != 1 and array.dtype.kind in "iu" for array in arrays)
 
 
 def _expand_key(key: Any, rank: int) -> list[Any]:

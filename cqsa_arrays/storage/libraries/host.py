@@ -97,6 +97,7 @@ class MappedInput(Source):
     Elements are copied out of the map in slices of about 1 MiB, and the pages of each slice are released afterwards, so
     that the map can be much larger than memory. Pages of a copy-on-write map (mode "c") are kept: they may hold changes
     that are stored nowhere else. If the file is truncated while it is mapped, the system ends the process.
+    A short call reads the map in place instead.
     """
 
     def __init__(self, array: np.ndarray, label: str, owner: np.memmap) -> None:
@@ -179,6 +180,11 @@ class MemmapSource(MappedInput, TokenSource):
         key = (slice(None),) * self.layout.name.index("n") + (slice(tokens),)
         return np.asarray(self._given[key].data)
 
+    @property
+    def map_bytes(self) -> int:
+        """The size of the whole map, of which its array may be a small part."""
+        return self._owner.nbytes + 2 * mmap.ALLOCATIONGRANULARITY
+
     def resident_bytes(self, tokens: Range) -> int:
         """Return the most bytes of the map that are in memory once these ``tokens`` are read in place."""
         batch, heads, _, _ = self.shape
@@ -186,8 +192,7 @@ class MemmapSource(MappedInput, TokenSource):
         run_bytes = len(tokens) * self._row_bytes
         batch_stride, head_stride, _, _ = map(abs, self.array.strides)
         span_bytes = (batch - 1) * batch_stride + (heads - 1) * head_stride + run_bytes
-        map_bytes = self._owner.nbytes + 2 * mmap.ALLOCATIONGRANULARITY
-        return min(runs * (run_bytes + 2 * WINDOW_BYTES), span_bytes + 2 * WINDOW_BYTES, map_bytes)
+        return min(runs * (run_bytes + 2 * WINDOW_BYTES), span_bytes + 2 * WINDOW_BYTES, self.map_bytes)
 
     def release(self, tokens: Range) -> None:
         """Unmap the pages of these ``tokens``, unless they may hold changes that are stored nowhere else."""

@@ -231,6 +231,8 @@ class DiskArray:
     def _view(self) -> np.ndarray:
         """Return all values as a view of the file. Raises ValueError, as NumPy does, if that needs a copy."""
         self._check_readable()
+        if 0 in self.shape:
+            return self.read_without_copy(...)
         elements = None if self.stored.offset is None else self._mapped_elements()
         if elements is None or not self._are_values(elements):
             raise ValueError(f"{self.stored.label} cannot be viewed without a copy. Slice it, or leave out copy=False.")

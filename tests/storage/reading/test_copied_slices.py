@@ -75,6 +75,12 @@ def test_a_view_is_refused_before_anything_is_copied(stored, monkeypatch):
         np.asarray(opened, copy=False)
 
 
+def test_an_empty_dataset_needs_no_copy():
+    with h5py.File("empty.h5", "w") as file:
+        file["x"] = X[:0]
+    assert np.asarray(cqsa.open("empty.h5:/x"), copy=False).shape == X[:0].shape
+
+
 def test_a_slice_of_zarr_can_be_changed():
     zarr.create_array("x.zarr", data=X)
     opened = cqsa.open("x.zarr")

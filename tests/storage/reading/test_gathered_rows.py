@@ -94,3 +94,9 @@ def test_neighbouring_small_chunks_are_read_together(monkeypatch):
     indices = np.arange(0, 1000, 10) + np.tile([0, 9], 50)
     np.testing.assert_array_equal(opened[indices], x[indices])
     assert len(boxes) == 1
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_an_index_without_axes(form):
+    x = np.arange(8000.0 * 8).reshape(-1, 8)
+    np.testing.assert_array_equal(cqsa.open(FORMS[form](x))[np.array(3)], x[3])
