@@ -39,13 +39,17 @@ def needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
     """Whether typical scores overflow or underflow in float32. Raises ArgumentError if most do so in float64."""
     if _always_fits_float32(inputs, score) or _are_moderate(inputs, score):
         return False
-    return sample_needs_float64(inputs, score, is_masked=is_masked)
-
-
-def sample_needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
-    """Answer ``needs_float64`` from a sample of pairs."""
     _, _, keys, dim = inputs.k.shape
-    exponents = _exponents(inputs, score, is_masked)
+    pairs = sampled_pairs(inputs)
+    if ModerateRange.of(score, "float32", keys, dim).holds(pairs):  # this takes a tenth of the time of the exponents
+        return False
+    return pairs_need_float64(pairs, score, keys, is_masked=is_masked)
+
+
+def pairs_need_float64(pairs: np.ndarray, score: Score, keys: int, *, is_masked: bool) -> bool:
+    """Answer ``needs_float64`` from the ``sampled_pairs`` of a call with that many ``keys``."""
+    dim = pairs.shape[3]
+    exponents = _exponents(pairs, score, is_masked)
     # For each sampled block: log2 of the smallest scores that matter, and of a typical term.
     lowest = exponents.min(axis=1) - _small_score_bits(score, keys, dim)
     typical = exponents.max(axis=1)
@@ -100,6 +104,8 @@ def _are_moderate(inputs: Inputs, score: Score) -> bool:
         return False
     if q.dtype != k.dtype or q.dtype not in (_SINGLE.dtype, _DOUBLE.dtype):
         return False
+    if max(q.array.size, k.array.size) > MAX_SCANNED_ELEMENTS:
+        return False
     _, _, keys, dim = k.shape
     moderate = ModerateRange.of(score, q.dtype.name, keys, dim)
     return moderate.holds(k.array) and moderate.holds(q.array)
@@ -129,9 +135,9 @@ def _range_error(exponents: np.ndarray) -> ArgumentError:
 
 
 @np.errstate(all="ignore")
-def _exponents(inputs: Inputs, score: Score, is_masked: bool) -> np.ndarray:
+def _exponents(pairs: np.ndarray, score: Score, is_masked: bool) -> np.ndarray:
     """Return log2 of the largest term of a typical pair in each sampled block: (blocks, 2), without and with scale."""
-    q, k = _sampled_pairs(inputs)
+    q, k = pairs
     if isinstance(score, Distance):
         factors = score.factors(q.shape[2])
         sizes = np.log2(np.abs((q - k) * (factors / factors.max())).max(axis=2)) + np.log2(factors.max())
@@ -149,7 +155,7 @@ def _exponents(inputs: Inputs, score: Score, is_masked: bool) -> np.ndarray:
     return np.column_stack([medians, medians + math.log2(scale)])
 
 
-def _sampled_pairs(inputs: Inputs) -> np.ndarray:
+def sampled_pairs(inputs: Inputs) -> np.ndarray:
     """Return queries and keys of the same heads, (2, blocks, BLOCK_TOKENS, dim)."""
     places = _places(inputs.q.shape, inputs.k.shape)
     pairs = np.empty((2, *places.shape[2:], inputs.q.shape[3]))

@@ -17,7 +17,7 @@ from cqsa_arrays.calls.cached import call_cache
 from cqsa_arrays.calls.cached.family import Family
 from cqsa_arrays.operations.attention import family as attention_family
 from cqsa_arrays.operations.top_k.cpu import MAX_SINGLE_ROWS, SearchLaunch
-from cqsa_arrays.operations.top_k.magnitudes import ModerateRange, sample_needs_float64
+from cqsa_arrays.operations.top_k.magnitudes import ModerateRange, pairs_need_float64, sampled_pairs
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import HostSource, Layout
 from cqsa_arrays.storage.sources.inputs import Inputs
@@ -257,5 +257,5 @@ def test_moderate_elements_never_need_float64() -> None:
         score = DotProduct(factor) if rng.integers(2) else cqsa.gaussian(float(factor))
         inputs = Inputs(q=HostSource(q, Layout("bhnd"), "q"), k=HostSource(k, Layout("bhnd"), "k"))
         is_moderate = all(map(ModerateRange.of(score, "float32", 31, 16).holds, (q, k)))
-        answers.append((is_moderate, sample_needs_float64(inputs, score, is_masked=False)))
+        answers.append((is_moderate, pairs_need_float64(sampled_pairs(inputs), score, k.shape[2], is_masked=False)))
     assert set(answers) == {(True, False), (False, False), (False, True)}
