@@ -41,7 +41,8 @@ def distances_leave_float32(inputs: Inputs, score: Score, *, is_masked: bool, ha
     Distant points do not count if the ``score`` gives them no weight anyway.
     """
     dtypes = inputs.q.dtype, inputs.k.dtype
-    if dtypes == (np.float16, np.float16) or not all(np.can_cast(dtype, np.float32) for dtype in dtypes):
+    are_halves = all(dtype == np.float16 for dtype in dtypes)
+    if are_halves or not all(np.can_cast(dtype, np.float32) for dtype in dtypes):
         return False
     samples = _sample(inputs.q), _sample(inputs.k)
     dim = inputs.q.shape[3]
