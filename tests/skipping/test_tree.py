@@ -2,7 +2,9 @@
 
 import logging
 import os
+import tracemalloc
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +25,7 @@ from cqsa_arrays.scoring.scores.score import Distance
 from cqsa_arrays.skipping import first_pass, tree_pass
 from cqsa_arrays.skipping.search import paged_tree
 from cqsa_arrays.skipping.search.paged_tree import Sees, TreeSizes
+from cqsa_arrays.system import disks
 from cqsa_arrays.verification.partial import verify_partial
 
 DISTANCE = cqsa.laplacian(1)
@@ -252,6 +255,13 @@ def test_small_and_uneven_calls_search_a_tree(trees, queries, keys):
     assert trees == [0]
 
 
+@pytest.mark.parametrize(("dim", "keys", "has_tree"), [(12, 1000, False), (12, 20_000, True), (3, 1000, True)])
+def test_few_keys_in_many_dimensions_keep_the_panels(dim, keys, has_tree):
+    q, k = (np.zeros((tokens, dim), "f4") for tokens in (300_000, keys))
+    [plan] = cqsa.top_k.plan(q, k, 1, score=DISTANCE, device="cpu")
+    assert ("k-d tree" in (plan.may_skip or "")) == has_tree
+
+
 @pytest.mark.parametrize(("dim", "count", "has_tree"), [(8, 200, False), (8, 10, True), (3, 200, True)])
 def test_long_lists_of_few_queries_in_many_dimensions_keep_the_panels(dim, count, has_tree):
     q, k = (np.zeros((tokens, dim), "f4") for tokens in (1000, 300_000))
@@ -379,6 +389,46 @@ def test_a_full_scratch_disk_costs_only_time_unless_that_is_too_much(trees, monk
     monkeypatch.setattr("cqsa_arrays.calls.skipping.BEARABLE_S", 0)
     with pytest.raises(cqsa.StorageError, match="no room"):
         call()
+
+
+@pytest.mark.parametrize(
+    ("durable", "outputs", "has_tree"), [(False, 1.6, False), (True, 1.6, False), (False, 9, True)]
+)
+def test_the_tree_of_segments_leaves_the_disk_to_the_output(trees, monkeypatch, durable, outputs, has_tree):
+    x = np.random.default_rng(0).random((100_000, 3), "f4")
+    free_bytes = int(outputs * len(x) * 16 * 12)
+    os.mkdir("scratch")
+    monkeypatch.setattr(
+        disks, "free_disk_bytes", lambda folder: None if durable and "scratch" in folder else free_bytes
+    )
+    mask, options = cqsa.segments(np.arange(len(x)) // 2000), Options(durable=durable, scratch="scratch")
+    _, indices = cqsa.top_k(
+        x, x, 16, score=DISTANCE, mask=mask, out="o.h5", memory="10MiB", device="cpu", options=options
+    )
+    assert np.array_equal(indices[:, 0], np.arange(len(x)))
+    assert bool(trees) == has_tree
+
+
+@pytest.mark.slow
+def test_the_sort_of_many_short_segments_keeps_the_least_budget_of_a_tree():
+    rng = np.random.default_rng(0)
+    x = stored(rng.random((400_000, 2), "f4"))
+    keywords = {"score": DISTANCE, "mask": cqsa.segments(rng.permutation(len(x)) // 10), "out": "o.h5", "device": "cpu"}
+    keywords["options"] = Options(overwrite=True)
+
+    def has_tree(memory):
+        with suppress(cqsa.BudgetError):
+            return "k-d tree" in (cqsa.top_k.plan(X, X, 2, memory=memory, **keywords)[0].may_skip or "")
+
+    memory = next(filter(has_tree, range(6 << 20, 60 << 20, 1 << 20)))
+    cqsa.top_k(X, X, 2, memory=memory, **keywords)  # compiles
+    tracemalloc.start()
+    try:
+        cqsa.top_k(X, X, 2, memory=memory, **keywords)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < memory
 
 
 def test_segments_without_a_disk_search_near_keys_however_long_that_takes(trees, monkeypatch, caplog):

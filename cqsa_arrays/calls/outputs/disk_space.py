@@ -1,15 +1,18 @@
-"""Estimate the disk space that a pass needs, so that caches of decoded chunks take only what is left."""
+"""Estimate the disk space that a pass needs, so that caches and sorts that only save time take what is left."""
 
 from __future__ import annotations
 
 import os
+import tempfile
 
 from ...planner import Plan
 from ...storage.writing.cache_space import leave_disk_space, may_have_caches
 from ...storage.writing.target_sink import may_collect_everything
 from ...storage.writing.waiting import must_wait_for_inputs
 from ...storage.writing.zarr_output import is_zarr_name
-from ...system.disks import absolute_path
+from ...system.disks import absolute_path, has_free_space
+from ...system.errors import StorageError
+from ...system.units import format_bytes
 from ..request import Job, is_begun
 from .origins import output_tables
 from .out_arrays import disk_targets
@@ -23,9 +26,28 @@ def limit_caches(job: Job) -> None:
     sources = job.inputs.named.values()
     if not may_have_caches(sources):
         return
-    needed_bytes = _output_bytes(job) + _state_bytes(job.plan) + job.plan.skipping_disk_bytes
     budget = job.plan.budget
-    leave_disk_space(sources, budget.scratch, needed_bytes, budget.host_bytes or budget.memory_bytes)
+    leave_disk_space(sources, budget.scratch, _scratch_disk_bytes(job), budget.host_bytes or budget.memory_bytes)
+
+
+def require_room_beside_outputs(job: Job) -> None:
+    """Raise StorageError if the files with which ``job`` skips would take the space of its outputs and states."""
+    if not job.plan.skipping_disk_bytes:
+        return
+    _require_space(job.plan.budget.scratch or tempfile.gettempdir(), _scratch_disk_bytes(job))
+    out = job.request.out
+    if job.request.options.durable:  # it restores the order in a copy beside the output
+        size_bytes = sum(output.size_bytes for output in job.outputs)
+        _require_space(os.path.dirname(absolute_path(out)), size_bytes + job.plan.skipping_disk_bytes)
+
+
+def _require_space(folder: str, size_bytes: int) -> None:
+    if not has_free_space(folder, size_bytes):
+        raise StorageError(f"{folder} has no room for {format_bytes(size_bytes)}, with the outputs.")
+
+
+def _scratch_disk_bytes(job: Job) -> int:
+    return _output_bytes(job) + _state_bytes(job.plan) + job.plan.skipping_disk_bytes
 
 
 def _output_bytes(job: Job) -> int:
