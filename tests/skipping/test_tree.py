@@ -77,6 +77,7 @@ def work(monkeypatch):
 def _any_size(monkeypatch):
     monkeypatch.setattr(tree_pass.TreePass, "_pays", lambda self, costs: True)
     monkeypatch.setattr(tree_pass, "PLACE_PAIRS", 10**9)
+    monkeypatch.setattr(tree_pass, "MIN_KEYS_IN_MANY_DIMS", 0)
     monkeypatch.setattr(tree, "MIN_ITEM_PAIRS", 1)
 
 
